@@ -148,19 +148,19 @@ unit: ## Run the tests that need no root.
 	$(GO) test -short $(TESTFLAGS) ./...
 
 # The parts of soak, each an hour at most.
-SOAK := cnitest cni datapath ipam agent rest newest e2e fuzz peers cilium conformance kubernetes wireguard ptp flowtable policy cluster-policy outages procedures flannel generated drop-in kubectl release dockerfile arm64 bare
+SOAK := newest e2e fuzz peers conformance kubernetes policy cluster-policy outages procedures flannel generated drop-in kubectl release arm64 bare
 
-# These parts run the kernel tier in guests: soak-oldest-cni, soak-middle-cni and so on.
+# Each area runs the kernel tier on this machine (soak-cni), and in guests (soak-oldest-cni, soak-middle-cni).
 AREAS   := cnitest cni datapath overlay agent rest
 KERNELS := $(AREAS:%=oldest-%) $(AREAS:%=middle-%)
-SOAK    += $(KERNELS)
+SOAK    += $(AREAS) $(KERNELS)
 
 soak-cnitest:  PACKAGES = ./cni/cnitest/...
 soak-cni:      PACKAGES = $$($(GO) list ./cni/... | grep -v /cni/cnitest)
 soak-datapath: PACKAGES = ./datapath/...
-soak-ipam:     PACKAGES = ./ipam/...
+soak-overlay:  PACKAGES = $$($(GO) list ./overlay/... | grep -v /overlay/agent)
 soak-agent:    PACKAGES = ./overlay/agent/...
-soak-rest:     PACKAGES = $$($(GO) list ./... | grep -vE '^[^/]+/[^/]+/[^/]+/(cni|datapath|ipam|overlay/agent)(/|$$)')
+soak-rest:     PACKAGES = $$($(GO) list ./... | grep -vE '^[^/]+/[^/]+/[^/]+/(cni|datapath|overlay)(/|$$)')
 
 # Tests skip what a kernel is too old for. Before Linux 6.1 that is the whole datapath.
 soak-oldest-%:        KERNEL = 5.10
@@ -191,8 +191,8 @@ soak: $(SOAK:%=soak-%) ## Run every test at full size (SOAK_SCALE=20); make soak
 soak-parts: ## List the parts of soak.
 	@echo $(SOAK)
 
-$(filter-out soak-release soak-dockerfile soak-newest,$(SOAK:%=soak-%)): setup-soak
-soak-cnitest soak-cni soak-datapath soak-ipam soak-agent soak-rest:
+$(filter-out soak-release soak-newest,$(SOAK:%=soak-%)): setup-soak
+$(AREAS:%=soak-%):
 	CNIKIT_SCALE=$(SOAK_SCALE) CGO_ENABLED=1 timeout 1h $(GO) test -race -count=1 -timeout 1h $(TESTFLAGS) $(PACKAGES)
 soak-arm64: setup-arm64
 $(KERNELS:%=soak-%) soak-bare soak-arm64:
@@ -200,27 +200,20 @@ $(KERNELS:%=soak-%) soak-bare soak-arm64:
 	$(GUEST_ENV) CNIKIT_KERNEL=$(KERNEL) CGO_ENABLED=0 timeout 1h $(GO) test -v -vet=off -exec $(CURDIR)/$(CACHE)/kerneltier -p 2 -timeout 1h $(TESTFLAGS) $(PACKAGES)
 soak-newest:
 	scripts/newest.sh
-soak-e2e: e2e
-	$(GO) test -C internal/test/e2e -count=1 -timeout 15m ./cluster/...
+soak-e2e: components # soak-outages and soak-policy run the rest of "make e2e" at full size
+	$(GO) test -C internal/test/e2e -v -p 1 -count=1 -timeout 40m -skip '^Test(Kubernetes|Policies)$$' $(TESTFLAGS) . ./chart ./cluster/...
 soak-fuzz:
 	git grep -o '^func Fuzz\w*' -- '*_test.go' | while IFS=' :' read -r file _ name; do \
 		$(GO) test "./$${file%/*}" -run '^$$' -fuzz "^$$name$$" -fuzztime $(FUZZTIME) || exit; done
 soak-peers:
 	CNIKIT_SCALE=$(SOAK_SCALE) $(NEWGO) test -C internal/test/interop -v -count=1 -timeout 1h $(TESTFLAGS) .
-soak-cilium:
 	CNIKIT_SCALE=1 $(NEWGO) test -C internal/test/cilium -tags loader -v -count=1 -timeout 1h $(TESTFLAGS) .
 soak-conformance:
 	$(MAKE) conformance CONFORMANCE=check
-soak-kubernetes:
-	timeout 1h $(MAKE) conformance-k8s CONFORMANCE=check WIDE=yes
-soak-wireguard: components
-	CNIKIT_SCALE=2 $(GO) test -v -count=1 -timeout 20m -run '^TestTraffic$$/^wireguard$$' ./overlay/agent
-	CNIKIT_SCALE=2 $(GO) test -C internal/test/e2e -v -count=1 -timeout 1h -run '^TestConformanceOverWireGuard$$' .
-soak-ptp: components
-	CNIKIT_SCALE=2 $(GO) test -C internal/test/e2e -v -count=1 -timeout 1h -run '^TestConformanceWithPTP$$' .
-soak-flowtable:
-	CNIKIT_SCALE=2 $(GO) test -v -count=1 -timeout 30m ./overlay/flowtable
-	$(MAKE) soak-middle-agent RUN='^TestFlowtable'
+soak-kubernetes: CONFORMANCE = check
+soak-kubernetes: components
+	CNIKIT_SCALE=2 CNIKIT_SUITE=$(CONFORMANCE) CNIKIT_SUITE_WIDE=yes CNIKIT_SUITE_PROXY=$(PROXY) \
+		$(GO) test -C internal/test/e2e -v -count=1 -timeout 1h -run '^TestConformance' $(TESTFLAGS) .
 soak-policy: components
 	CNIKIT_SCALE=$(SOAK_SCALE) $(GO) test -C internal/test/e2e -v -count=1 -timeout 15m -run '^TestPolicies$$' .
 	timeout 1h $(MAKE) conformance-k8s CONFORMANCE=check POLICY=yes
@@ -233,7 +226,6 @@ soak-outages: components
 soak-procedures: components
 	CNIKIT_SCALE=2 $(GO) test -C internal/test/e2e -v -count=1 -timeout 1h -run '^TestProcedures$$' $(TESTFLAGS) .
 soak-flannel: components
-	CNIKIT_SCALE=2 $(GO) test -v -count=1 -timeout 20m -run '^TestTraffic$$/^flannel$$' ./overlay/agent
 	CNIKIT_SCALE=2 $(GO) test -C internal/test/e2e -v -count=1 -timeout 1h -run '^TestFromFlannel$$' $(TESTFLAGS) .
 soak-generated: components
 	CNIKIT_SCALE=2 $(GO) test -C internal/test/e2e -v -count=1 -timeout 1h -run '^TestGenerated' $(TESTFLAGS) .
@@ -241,11 +233,12 @@ soak-drop-in: components
 	CNIKIT_SCALE=2 $(GO) test -C internal/test/e2e -v -count=1 -timeout 1h -run '^TestDropIn' $(TESTFLAGS) .
 soak-kubectl: components
 	CNIKIT_SCALE=2 $(GO) test -C internal/test/e2e -v -count=1 -timeout 1h -run '^TestKubectl$$' $(TESTFLAGS) .
-soak-release:
-	timeout 1h scripts/reproduce.sh
-soak-dockerfile:
+soak-release: components # of the last commit
 	@scripts/setup.sh image
-	timeout 1h scripts/dockerfile.sh
+	timeout 40m scripts/reproduce.sh
+	CNIKIT_SCALE=2 $(GO) test -C internal/test/e2e -v -count=1 -timeout 30m -run '^TestRelease$$' $(TESTFLAGS) .
+	timeout 30m scripts/tagged.sh
+	timeout 15m scripts/dockerfile.sh
 
 .PHONY: conformance
 conformance: setup-guest ## Run the kit on the reference plugins and ours, write docs/reference/conformance-results.md (root; CASES=regexp PLUGINS=regexp).

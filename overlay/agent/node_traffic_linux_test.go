@@ -48,8 +48,8 @@ func TestTraffic(t *testing.T) {
 		{name: "flannel/and back", stages: []stage{flannel, beside, bypass, beside, bypass}},
 	} {
 		t.Run(j.name, func(t *testing.T) {
-			if part, _, _ := strings.Cut(j.name, "/"); !j.sample {
-				testenv.Soak(t, part)
+			if !j.sample {
+				testenv.Soak(t, "agent")
 			}
 			t.Parallel()
 			j.run(t)

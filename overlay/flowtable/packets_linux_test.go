@@ -29,7 +29,7 @@ import (
 	"github.com/cnikit/cnikit/reconcile"
 )
 
-// TestInGuests boots one kernel. "make soak-flowtable" runs all tests on all kernels.
+// TestInGuests boots one kernel. "make soak-overlay" runs all tests on all kernels.
 func TestInGuests(t *testing.T) {
 	kernels, tests := []string{"6.12"}, "^TestGuestConnections$"
 	if testenv.Scale(t, 1) > 1 {

@@ -30,7 +30,7 @@ import (
 // TestCostsInGuest runs the benchmarks with the kernel's device. The clock of this guest counts instructions, so its
 // ratios do not depend on the load of the machine.
 func TestCostsInGuest(t *testing.T) {
-	testenv.Soak(t, "rest")
+	testenv.Soak(t, "overlay")
 	result, err := guest.Run(t, guest.Options{
 		Kernel: "6.12", Host: true, Memory: 1024, Timeout: 30 * time.Minute, Program: testenv.BuildTest(t),
 		Args: []string{"-test.run=^$", "-test.bench=.", "-test.benchtime=1x"},

@@ -15,7 +15,7 @@ import (
 // TestConformanceWithPTP runs the cases of TestConformance on the chart with plugin=ptp, and compares its row of the
 // document.
 func TestConformanceWithPTP(t *testing.T) {
-	testenv.Soak(t, "ptp")
+	testenv.Soak(t, "kubernetes")
 	requireMachine(t)
 	s := start(t, cluster.Options{
 		Nodes: []cluster.NodeOptions{{Name: "node1"}, {Name: "node2"}, {Name: "node3"}},

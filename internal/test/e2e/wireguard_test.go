@@ -48,7 +48,7 @@ func (s *suite) provideWireGuard(t *testing.T) string {
 
 // TestConformanceOverWireGuard runs the cases of TestConformance on the chart with backend=wireguard.
 func TestConformanceOverWireGuard(t *testing.T) {
-	testenv.Soak(t, "wireguard")
+	testenv.Soak(t, "kubernetes")
 	requireMachine(t)
 	s := start(t, cluster.Options{
 		Nodes: []cluster.NodeOptions{{Name: "node1"}, {Name: "node2"}, {Name: "node3"}},

@@ -77,7 +77,7 @@ func Test(t *testing.T, pattern string, o Options) *Result {
 	t.Helper()
 	testenv.Guest(t)
 	if o.Kernel != Usual {
-		testenv.Soak(t, "cni, -datapath or -rest")
+		testenv.Soak(t, "cni, -datapath, -overlay or -rest")
 	}
 	if o.Program == "" {
 		o.Program = testenv.BuildTest(t)

@@ -23,7 +23,7 @@ other network cases that can run here, and the policy run tests NetworkPolicy.
 `
 	documentUsage = `
 To repeat a run and rewrite its row, run ~make conformance-k8s~ as root, optionally with ~WIDE=yes~, ~POLICY=yes~ or
-~PROXY=iptables~. For the ptp row, run ~CNIKIT_SUITE=write make soak-ptp~. The names of the conformance cases are in
+~PROXY=iptables~. For the ptp row, run ~make soak-kubernetes CONFORMANCE=write~. The conformance cases are named in
 [cases.txt](../../internal/test/e2e/conformance/testdata/cases.txt).
 `
 )
