@@ -174,6 +174,14 @@ func (j *join) gateNamespaces(gated map[string]bool) {
 	j.hold.gated = gated
 }
 
+// withPlaceholders keeps a list from removing the placeholders, because their policies may be held behind it.
+func (h *hold) withPlaceholders(all []policy.Policy) []policy.Policy {
+	for namespace := range h.gated {
+		all = append(all, placeholder(namespace))
+	}
+	return all
+}
+
 // placeholder returns a policy that selects no labels. A withheld pod waits only in a namespace that has a policy, so
 // without this one it would start unprotected while the first policy for it is held.
 func placeholder(namespace string) policy.Policy {

@@ -294,7 +294,7 @@ func (j *join) changePolicies(do func()) {
 type policySink struct{ *join }
 
 func (s policySink) Replace(all []policy.Policy) {
-	s.hold.add(anyNamespace, func() { s.sink.Policies.Replace(all) })
+	s.hold.add(anyNamespace, func() { s.sink.Policies.Replace(s.hold.withPlaceholders(all)) })
 	s.policies, s.needs = map[string]map[string]policy.Policy{}, needs{}
 	s.record(all)
 }

@@ -197,3 +197,38 @@ func TestDenyWhoseDeletionIsHeldStillSparesUnknownPods(t *testing.T) {
 		require.True(c, allows(e, webIP, dbIP))
 	})
 }
+
+// The kubelet reports a pod's IP only after its postStart hooks.
+func TestStartedPodStaysAPeerDuringAHold(t *testing.T) {
+	inCluster(t, func(c *cluster) {
+		e := c.startEnforcer(apiPolicy("shop", fromPods))
+		c.attachNew(e)
+		require.True(c, allows(e, newIP, dbIP))
+
+		c.holdScopes("*", "jail")
+		c.put(apiTier(inShop, "Deny", inTeamX))
+		require.True(c, allows(e, newIP, dbIP))
+		require.True(c, allows(e, webIP, newIP))
+	})
+}
+
+func TestHeldListOfPoliciesKeepsThePlaceholders(t *testing.T) {
+	e, err := policy.New(policy.Config{Node: "a"})
+	require.NoError(t, err)
+	sink := e.Sink()
+	sink.Pods.Replace(nil)
+	sink.Namespaces.Replace(nil)
+	sink.Policies.Replace(nil)
+	e.Attach(attachment("new", newIP))
+
+	sink.Policies = checked[policy.Policy]{sink.Policies, func() {
+		require.False(t, allows(e, badIP, newIP), "the withheld pod is unprotected")
+	}}
+	j := newJoin(nil, sink)
+	policySink{j}.Replace(nil)
+	policySink{j}.Set(policy.Policy{Namespace: "shop", Name: "first", Ingress: &policy.Isolation{}})
+	j.gateNamespaces(map[string]bool{"shop": true})
+
+	j.releaseChanges()
+	require.Empty(t, j.hold.changes)
+}
