@@ -228,7 +228,7 @@ func (g *gate) readmit(link string) error {
 	defer g.mu.Unlock()
 
 	defer wait.Notify(g.podsChanged)
-	if pod := g.pods.byLink[link]; pod != nil && sameLink(g.restricted[link], pod.link(link)) {
+	if pod := g.pods.byLink[link]; pod != nil && g.restrictErr == nil && sameLink(g.restricted[link], pod.link(link)) {
 		return nil
 	}
 	return g.restrictLink(link)
