@@ -125,6 +125,10 @@ func appendEffect(b []byte, name string, attrs nlmsg.Attrs) []byte {
 	for _, kind := range known.numbers {
 		b = binary.BigEndian.AppendUint32(b, attrs.Get(kind).Number())
 	}
+	if name == "nat" {
+		const implied = unix.NF_NAT_RANGE_MAP_IPS | unix.NF_NAT_RANGE_PROTO_SPECIFIED // the kernel adds these
+		b = binary.BigEndian.AppendUint32(b, attrs.Get(unix.NFTA_NAT_FLAGS).Number()&^implied)
+	}
 	for _, kind := range known.plain {
 		add(attrs.Get(kind))
 	}

@@ -15,6 +15,7 @@ import (
 func TestRulesAreEqualByTheirExpressions(t *testing.T) {
 	testenv.NetAdmin(t)
 	ipv4, tcp := nft.Is(nft.Family, unix.NFPROTO_IPV4), nft.Is(nft.Protocol, unix.IPPROTO_TCP)
+	source := netip.MustParseAddr("10.0.0.1")
 	cases := []struct {
 		text  string
 		parts []nft.Expr
@@ -36,6 +37,8 @@ func TestRulesAreEqualByTheirExpressions(t *testing.T) {
 		{"fib saddr . iif oif != 0", []nft.Expr{nft.IsNot(nft.ReverseLink, 0, 0, 0, 0)}},
 		{"fib daddr type != unspec", []nft.Expr{nft.IsNot(nft.DestType, 0, 0, 0, 0)}},
 		{"tcp dport 80 notrack", []nft.Expr{tcp, nft.Is(nft.Port, 0, 80), nft.NoTrack()}},
+		{"snat ip to 10.0.0.1", []nft.Expr{nft.SNAT(unix.NFPROTO_IPV4, source)}},
+		{"snat ip to 10.0.0.1 fully-random", []nft.Expr{nft.RandomSNAT(unix.NFPROTO_IPV4, source)}},
 	}
 	ns, commands := newNS(t), "table inet t { set s { type ipv4_addr; }; chain other { }; chain c { }; }\n"
 	for _, c := range cases {
