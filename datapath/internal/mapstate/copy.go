@@ -4,6 +4,7 @@ import (
 	"encoding/binary"
 	"errors"
 	"fmt"
+	"maps"
 	"slices"
 	"strings"
 	"syscall"
@@ -116,22 +117,26 @@ type entryCopier struct {
 
 // run replays the old map's writes and deletions since the last run. It refuses the map if the entries don't fit.
 func (c *entryCopier) run() error {
-	present := map[string]bool{}
-	err := Each(c.from, func(key, value []byte) error {
-		present[string(key)] = true
-		return c.copy(key, value)
+	// Deletions come first, to make room. A lookup cannot find them: an LPM trie would answer with a shorter prefix.
+	gone := maps.Clone(c.copied)
+	err := Each(c.from, func(key, _ []byte) error {
+		delete(gone, string(key))
+		return nil
 	})
+	for key := range gone {
+		if err == nil {
+			err = c.copy([]byte(key), nil)
+		}
+	}
+
+	if err == nil {
+		err = Each(c.from, c.copy)
+	}
 
 	// A full LRU map evicts entries instead of returning an error.
 	overflowed := err == nil && len(c.copied) > int(c.to.MaxEntries())
 	if errors.Is(err, syscall.E2BIG) || errors.Is(err, syscall.ENOSPC) || overflowed {
 		return refuse("its entries do not fit into %d", c.to.MaxEntries())
-	}
-
-	for key := range c.copied {
-		if err == nil && !present[key] {
-			err = c.copy([]byte(key), nil)
-		}
 	}
 	return err
 }
