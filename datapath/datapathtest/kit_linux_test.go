@@ -121,3 +121,8 @@ func TestAloneHandsOnTheVerdict(t *testing.T) {
 		assert.Equal(t, verdict, datapathtest.Run(t, collection.Programs["post"], make([]byte, 14)).Verdict)
 	}
 }
+
+func TestAloneTakesACollectionWithoutMaps(t *testing.T) {
+	alone := datapathtest.Alone(xdp(returnSecond()...), "entry")
+	assert.Contains(t, alone.Maps, datapathtest.AloneVerdict)
+}

@@ -38,6 +38,9 @@ func Random(rng *rand.Rand, o RandomOptions) *ebpf.CollectionSpec {
 // [AloneVerdict]. This program can be loaded and run without a dispatcher.
 func Alone(spec *ebpf.CollectionSpec, program string) *ebpf.CollectionSpec {
 	alone := spec.Copy()
+	if alone.Maps == nil {
+		alone.Maps = map[string]*ebpf.MapSpec{}
+	}
 	alone.Maps[AloneVerdict] = &ebpf.MapSpec{Name: AloneVerdict, Type: ebpf.Array, KeySize: 4, ValueSize: 4, MaxEntries: 1}
 
 	// The load becomes the first instruction, so it takes over the symbol, the function's BTF and the source line.
