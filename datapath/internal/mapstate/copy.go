@@ -4,7 +4,6 @@ import (
 	"encoding/binary"
 	"errors"
 	"fmt"
-	"maps"
 	"slices"
 	"strings"
 	"syscall"
@@ -113,22 +112,30 @@ func Put(m *ebpf.Map, key, value []byte) error {
 type entryCopier struct {
 	from, to *ebpf.Map
 	copied   map[string]uint64 // hashes of the values, by key
+	prefixes map[string]bool   // the keys of to if it is an LPM trie, where a lookup may find a shorter prefix
+}
+
+func keysOf(m *ebpf.Map) (map[string]bool, error) {
+	keys := map[string]bool{}
+	return keys, Each(m, func(key, _ []byte) error {
+		keys[string(key)] = true
+		return nil
+	})
 }
 
 // run replays the old map's writes and deletions since the last run. It refuses the map if the entries don't fit.
 func (c *entryCopier) run() error {
-	// Deletions come first, to make room. A lookup cannot find them: an LPM trie would answer with a shorter prefix.
-	gone := maps.Clone(c.copied)
-	err := Each(c.from, func(key, _ []byte) error {
-		delete(gone, string(key))
-		return nil
-	})
-	for key := range gone {
-		if err == nil {
+	present, err := keysOf(c.from)
+	if err == nil && c.to.Type() == ebpf.LPMTrie {
+		c.prefixes, err = keysOf(c.to)
+	}
+
+	// Deletions come first, to make room.
+	for key := range c.copied {
+		if err == nil && !present[key] {
 			err = c.copy([]byte(key), nil)
 		}
 	}
-
 	if err == nil {
 		err = Each(c.from, c.copy)
 	}
@@ -147,7 +154,12 @@ func (c *entryCopier) copy(key, value []byte) error {
 	if latest == last {
 		return nil
 	}
-	if current, err := c.to.LookupBytes(key); err != nil || c.hash(current) != last {
+
+	current, err := c.to.LookupBytes(key)
+	if c.prefixes != nil && !c.prefixes[string(key)] {
+		current = nil
+	}
+	if err != nil || c.hash(current) != last {
 		return err
 	}
 
