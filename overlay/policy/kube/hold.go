@@ -138,7 +138,7 @@ func (j *join) releaseChanges() {
 // releasePods delivers the changed local pods, and withholds those that must not start yet. That does not delay their
 // isolation: an enforcer isolates an attached pod that it has not received.
 func (j *join) releasePods() {
-	gated := map[string]bool{}
+	gated := j.namespacesWithHeldPolicies()
 	for k, s := range j.own.subjects {
 		e := j.own.pods[k]
 		starting := len(e.Addresses) == 0
@@ -159,27 +159,42 @@ func (j *join) releasePods() {
 	j.gateNamespaces(gated)
 }
 
-// gateNamespaces gives exactly these namespaces a placeholder.
-func (j *join) gateNamespaces(gated map[string]bool) {
-	for namespace := range gated {
-		if !j.hold.gated[namespace] {
-			j.sink.Policies.Set(placeholder(namespace))
+// namespacesWithHeldPolicies returns the namespaces that have policies and held changes. It does not go by the local
+// pods, because a pod's ADD can come before its Pod.
+func (j *join) namespacesWithHeldPolicies() map[string]bool {
+	found := map[string]bool{}
+	if len(j.hold.changes) == 0 {
+		return found
+	}
+
+	tiers := slices.Collect(maps.Values(j.cluster.policies))
+	for name, n := range j.namespaces {
+		selects := func(p policy.ClusterPolicy) bool { return p.MaySelect(n) }
+		if j.hold.affects(name) && (j.policies[name] != nil || slices.ContainsFunc(tiers, selects)) {
+			found[name] = true
 		}
 	}
-	for namespace := range j.hold.gated {
-		if !gated[namespace] {
-			j.sink.Policies.Delete(placeholder(namespace))
-		}
+	return found
+}
+
+// gateNamespaces gives exactly these namespaces a placeholder.
+func (j *join) gateNamespaces(gated map[string]bool) {
+	if added := placeholders(gated, j.hold.gated); len(added) > 0 {
+		j.sink.Policies.Set(added...)
+	}
+	if removed := placeholders(j.hold.gated, gated); len(removed) > 0 {
+		j.sink.Policies.Delete(removed...)
 	}
 	j.hold.gated = gated
 }
 
-// withPlaceholders keeps a list from removing the placeholders, because their policies may be held behind it.
-func (h *hold) withPlaceholders(all []policy.Policy) []policy.Policy {
-	for namespace := range h.gated {
-		all = append(all, placeholder(namespace))
+func placeholders(namespaces, except map[string]bool) (policies []policy.Policy) {
+	for namespace := range namespaces {
+		if !except[namespace] {
+			policies = append(policies, placeholder(namespace))
+		}
 	}
-	return all
+	return policies
 }
 
 // placeholder returns a policy that selects no labels. A withheld pod waits only in a namespace that has a policy, so

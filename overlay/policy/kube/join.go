@@ -294,7 +294,8 @@ func (j *join) changePolicies(do func()) {
 type policySink struct{ *join }
 
 func (s policySink) Replace(all []policy.Policy) {
-	s.hold.add(anyNamespace, func() { s.sink.Policies.Replace(s.hold.withPlaceholders(all)) })
+	// The placeholders stay, because their policies may be held behind this list.
+	s.hold.add(anyNamespace, func() { s.sink.Policies.Replace(append(placeholders(s.hold.gated, nil), all...)) })
 	s.policies, s.needs = map[string]map[string]policy.Policy{}, needs{}
 	s.record(all)
 }

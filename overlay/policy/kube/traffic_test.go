@@ -232,3 +232,20 @@ func TestHeldListOfPoliciesKeepsThePlaceholders(t *testing.T) {
 	j.releaseChanges()
 	require.Empty(t, j.hold.changes)
 }
+
+// A kubelet can see a Pod before the agent does.
+func TestPodThatIsAttachedBeforeItsEventWaitsForAHeldPolicy(t *testing.T) {
+	for name, first := range map[string]fakeapi.Object{
+		"NetworkPolicy": apiPolicy("shop", fromPods), "cluster policy": apiTier(inShop, "Deny", inTeamX),
+	} {
+		inCluster(t, func(c *cluster) {
+			e := c.startEnforcer()
+			c.holdScopes("*", "shop", "jail")
+			c.put(first)
+
+			e.Attach(attachment("new", newIP))
+			require.False(c, allows(e, badIP, newIP), name)
+			require.True(c, c.isWithheld(e), name)
+		})
+	}
+}
