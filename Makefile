@@ -147,43 +147,43 @@ conformance-k8s: components ## Run Kubernetes' network cases, write docs/referen
 unit: ## Run the tests that need no root.
 	$(GO) test -short $(TESTFLAGS) ./...
 
-# The parts of soak, each an hour at most.
-SOAK := newest e2e fuzz peers conformance kubernetes policy cluster-policy outages procedures flannel generated drop-in kubectl release arm64 bare
+# The parts of soak, each an hour at most. An area runs on this machine (soak-cni) and in guests (soak-oldest-cni).
+AREAS    := cnitest cni datapath overlay agent rest
+GUESTS   := $(AREAS:%=oldest-%) middle middle-datapath flowtable bare arm64
+CLUSTERS := e2e kubernetes policy outages procedures flannel generated kubectl release
+SOAK     := $(AREAS) $(GUESTS) $(CLUSTERS) newest fuzz peers conformance
 
-# Each area runs the kernel tier on this machine (soak-cni), and in guests (soak-oldest-cni, soak-middle-cni).
-AREAS   := cnitest cni datapath overlay agent rest
-KERNELS := $(AREAS:%=oldest-%) $(AREAS:%=middle-%)
-SOAK    += $(AREAS) $(KERNELS)
+# $(call except,PACKAGES,OTHERS) lists packages.
+except = $$($(GO) list $(1) | grep -vxFf <($(GO) list $(2)))
 
-soak-cnitest:  PACKAGES = ./cni/cnitest/...
-soak-cni:      PACKAGES = $$($(GO) list ./cni/... | grep -v /cni/cnitest)
-soak-datapath: PACKAGES = ./datapath/...
-soak-overlay:  PACKAGES = $$($(GO) list ./overlay/... | grep -v /overlay/agent)
-soak-agent:    PACKAGES = ./overlay/agent/...
-soak-rest:     PACKAGES = $$($(GO) list ./... | grep -vE '^[^/]+/[^/]+/[^/]+/(cni|datapath|overlay)(/|$$)')
-
-# Tests skip what a kernel is too old for. Before Linux 6.1 that is the whole datapath.
-soak-oldest-%:        KERNEL = 5.10
-soak-oldest-datapath: KERNEL = 6.1
-soak-middle-%:        KERNEL = 6.12
 BPF_PACKAGES := ./datapath/... $(addprefix ./examples/,datapath-extension order-hooks count-and-drop redirect-packets trace-verdicts)
 
-soak-oldest-cnitest soak-middle-cnitest:   PACKAGES = ./cni/cnitest/...
-soak-oldest-cni soak-middle-cni:           PACKAGES = $$($(GO) list ./cni/... | grep -v /cni/cnitest)
-soak-oldest-datapath soak-middle-datapath: PACKAGES = $(BPF_PACKAGES)
-soak-oldest-overlay soak-middle-overlay:   PACKAGES = $$($(GO) list ./overlay/... | grep -v /overlay/agent)
-soak-oldest-agent soak-middle-agent:       PACKAGES = ./overlay/agent/... ./examples/bridge-vxlan/...
-soak-oldest-rest soak-middle-rest:         PACKAGES = $$($(GO) list ./... | grep -vxFf <($(GO) list \
-	./cni/... ./overlay/... ./examples/bridge-vxlan/... $(BPF_PACKAGES)))
+# The tests of these run the Go compiler, which takes hours in an emulator and says nothing about the kernel.
+BUILD_PACKAGES := ./examples/cnikit-init ./examples/bridge-vxlan/deploy/... ./internal/test/archtest ./internal/tools/...
 
-# These two leave out the long tests, as "make test" does. bare is Debian 12 as it comes, without br_netfilter.
+soak-cnitest soak-oldest-cnitest: PACKAGES = ./cni/cnitest/...
+soak-cni soak-oldest-cni:         PACKAGES = $(call except,./cni/...,./cni/cnitest/...)
+soak-datapath:                    PACKAGES = $(BPF_PACKAGES)
+soak-%-datapath:                  PACKAGES = $(BPF_PACKAGES)
+soak-overlay soak-oldest-overlay: PACKAGES = $(call except,./overlay/...,./overlay/agent/...)
+soak-agent soak-oldest-agent:     PACKAGES = ./overlay/agent/...
+soak-rest:                        PACKAGES = $(call except,./...,./cni/... ./overlay/... $(BPF_PACKAGES))
+soak-oldest-rest:                 PACKAGES = $(call except,./...,./cni/... ./overlay/... $(BPF_PACKAGES) $(BUILD_PACKAGES))
+
+# Tests skip what a kernel is too old for. Before Linux 6.1 that is the whole datapath.
+soak-oldest-%:                                   KERNEL = 5.10
+soak-oldest-datapath soak-bare:                  KERNEL = 6.1
+soak-middle soak-middle-datapath soak-flowtable: KERNEL = 6.12
+soak-arm64:                                      KERNEL = 6.12-arm64
+
+soak-flowtable: PACKAGES = $(if $(RUN),,-run '^TestFlowtable') ./overlay/agent
+
+# These leave out the long tests, as "make test" does. bare is Debian 12 as it comes, without br_netfilter.
 GUEST_ENV = CI=true
-soak-bare:  KERNEL = 6.1
-soak-bare:  GUEST_ENV = CI= CNIKIT_MACHINE=bare
-soak-bare:  PACKAGES = ./...
-soak-arm64: KERNEL = 6.12-arm64
-soak-arm64: GUEST_ENV = CI=
-soak-arm64: PACKAGES = ./examples/bridge-vxlan/lab ./datapath ./datapath/attach ./datapath/extension \
+soak-middle soak-arm64: GUEST_ENV = CI=
+soak-bare:              GUEST_ENV = CI= CNIKIT_MACHINE=bare
+soak-middle soak-bare:  PACKAGES = $(call except,./...,$(BPF_PACKAGES) $(BUILD_PACKAGES))
+soak-arm64:             PACKAGES = ./examples/bridge-vxlan/lab ./datapath ./datapath/attach ./datapath/extension \
 	$(addprefix ./cni/,bridge ptp portmap loopback internal/pair) ./ipam/plugin ./overlay/vxlan ./overlay/policy/...
 
 .PHONY: soak soak-parts $(SOAK:%=soak-%)
@@ -193,11 +193,11 @@ soak-parts: ## List the parts of soak.
 
 $(filter-out soak-release soak-newest,$(SOAK:%=soak-%)): setup-soak
 $(AREAS:%=soak-%):
-	CNIKIT_SCALE=$(SOAK_SCALE) CGO_ENABLED=1 timeout 1h $(GO) test -race -count=1 -timeout 1h $(TESTFLAGS) $(PACKAGES)
+	CNIKIT_SCALE=$(SOAK_SCALE) CGO_ENABLED=1 GORACE=atexit_sleep_ms=0 timeout 1h $(GO) test -race -count=1 -parallel 4 -timeout 1h $(TESTFLAGS) $(PACKAGES)
 soak-arm64: setup-arm64
-$(KERNELS:%=soak-%) soak-bare soak-arm64:
+$(GUESTS:%=soak-%):
 	CGO_ENABLED=0 $(GO) build -o $(CACHE)/ ./internal/test/guest/kerneltier
-	$(GUEST_ENV) CNIKIT_KERNEL=$(KERNEL) CGO_ENABLED=0 timeout 1h $(GO) test -v -vet=off -exec $(CURDIR)/$(CACHE)/kerneltier -p 2 -timeout 1h $(TESTFLAGS) $(PACKAGES)
+	$(GUEST_ENV) CNIKIT_KERNEL=$(KERNEL) CGO_ENABLED=0 timeout 1h $(GO) test -v -vet=off -exec $(CURDIR)/$(CACHE)/kerneltier -p 2 -parallel 4 -timeout 1h $(TESTFLAGS) $(PACKAGES)
 soak-newest:
 	scripts/newest.sh
 soak-e2e: components # soak-outages and soak-policy run the rest of "make e2e" at full size
@@ -214,12 +214,10 @@ soak-kubernetes: CONFORMANCE = check
 soak-kubernetes: components
 	CNIKIT_SCALE=2 CNIKIT_SUITE=$(CONFORMANCE) CNIKIT_SUITE_WIDE=yes CNIKIT_SUITE_PROXY=$(PROXY) \
 		$(GO) test -C internal/test/e2e -v -count=1 -timeout 1h -run '^TestConformance' $(TESTFLAGS) .
+soak-policy: CONFORMANCE = check
 soak-policy: components
-	CNIKIT_SCALE=$(SOAK_SCALE) $(GO) test -C internal/test/e2e -v -count=1 -timeout 15m -run '^TestPolicies$$' .
-	timeout 1h $(MAKE) conformance-k8s CONFORMANCE=check POLICY=yes
-soak-cluster-policy: CONFORMANCE = check
-soak-cluster-policy: components
-	CNIKIT_SCALE=2 CNIKIT_SUITE=$(CONFORMANCE) $(GO) test -C internal/test/e2e -v -count=1 -timeout 1h -run '^TestClusterPolicyConformance$$' .
+	CNIKIT_SCALE=$(SOAK_SCALE) CNIKIT_SUITE=$(CONFORMANCE) CNIKIT_SUITE_POLICY=yes $(GO) test -C internal/test/e2e -v -count=1 \
+		-timeout 1h -run '^Test(Policies|Conformance|ClusterPolicyConformance)$$' $(TESTFLAGS) .
 soak-outages: components
 	CNIKIT_SCALE=$(SOAK_SCALE) $(GO) test -C internal/test/e2e -v -count=1 -timeout 1h $(TESTFLAGS) ./agent ./blocks
 	CNIKIT_SCALE=2 $(GO) test -C internal/test/e2e -v -count=1 -timeout 30m -run '^TestKubernetes$$' $(TESTFLAGS) .
@@ -228,9 +226,7 @@ soak-procedures: components
 soak-flannel: components
 	CNIKIT_SCALE=2 $(GO) test -C internal/test/e2e -v -count=1 -timeout 1h -run '^TestFromFlannel$$' $(TESTFLAGS) .
 soak-generated: components
-	CNIKIT_SCALE=2 $(GO) test -C internal/test/e2e -v -count=1 -timeout 1h -run '^TestGenerated' $(TESTFLAGS) .
-soak-drop-in: components
-	CNIKIT_SCALE=2 $(GO) test -C internal/test/e2e -v -count=1 -timeout 1h -run '^TestDropIn' $(TESTFLAGS) .
+	CNIKIT_SCALE=2 $(GO) test -C internal/test/e2e -v -count=1 -timeout 1h -run '^Test(Generated|DropIn)' $(TESTFLAGS) .
 soak-kubectl: components
 	CNIKIT_SCALE=2 $(GO) test -C internal/test/e2e -v -count=1 -timeout 1h -run '^TestKubectl$$' $(TESTFLAGS) .
 soak-release: components # of the last commit

@@ -70,7 +70,7 @@ func TestFlowtableIsOptional(t *testing.T) {
 	require.Empty(t, h.do(t, "nft list tables"))
 }
 
-// needOffload declares a test of offloaded connections. "make soak-middle-agent" runs these in a guest.
+// needOffload declares a test of offloaded connections. "make soak-flowtable" runs these in a guest.
 func needOffload(t *testing.T) {
 	cnitest.Need(t)
 	testenv.Long(t)

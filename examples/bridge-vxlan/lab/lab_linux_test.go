@@ -81,7 +81,7 @@ func lacksExtensions(t *testing.T, bin string) bool {
 	return true
 }
 
-// TestLabWithWireGuard runs the lab on a kernel with the device, as in make soak-middle-agent. Another kernel gets the
+// TestLabWithWireGuard runs the lab on a kernel with the device, as in make soak-oldest-rest. Another kernel gets the
 // reason.
 func TestLabWithWireGuard(t *testing.T) {
 	cnitest.NeedRoot(t)

@@ -27,7 +27,7 @@ const clusterPolicyCases = 30 // of the pinned suite
 // TestClusterPolicyConformance runs the conformance suite of ClusterNetworkPolicy. With CNIKIT_SUITE=write it
 // writes its section of the document, which it otherwise compares. TestPolicies has a sample.
 func TestClusterPolicyConformance(t *testing.T) {
-	testenv.Soak(t, "cluster-policy")
+	testenv.Soak(t, "policy")
 	requireMachine(t)
 	set, err := binaries.EnsureClusterSuite(t.Context(), binaries.Options{Log: t.Output()})
 	require.NoError(t, err)
@@ -56,7 +56,7 @@ func TestClusterPolicyConformance(t *testing.T) {
 	}
 	rows, err := os.ReadFile(clusterPolicyRows)
 	require.NoError(t, err)
-	const outdated = "make soak-cluster-policy CONFORMANCE=write writes it"
+	const outdated = "make soak-policy CONFORMANCE=write writes it"
 	assert.Contains(t, string(document), fmt.Sprintf("| %s | %s |", r.Suite, r.Kubernetes), outdated)
 	for name, outcome := range r.Outcomes {
 		if sctp || !conformance.SendsSCTP(name) {

@@ -43,7 +43,7 @@ func startWithPlugin(t *testing.T, o cluster.Options) *pluginAuthor {
 }
 
 func TestDropInOnOurNetwork(t *testing.T) {
-	testenv.Soak(t, "drop-in")
+	testenv.Soak(t, "generated")
 	requireMachine(t)
 	a := startWithPlugin(t, cluster.Options{Nodes: nodes(), Images: []string{imageOf(t, root)}})
 	a.installed(t)
@@ -64,7 +64,7 @@ func TestDropInOnOurNetwork(t *testing.T) {
 
 // This cluster has a single node, which is tainted.
 func TestDropInOnFlannel(t *testing.T) {
-	testenv.Soak(t, "drop-in")
+	testenv.Soak(t, "generated")
 	requireMachine(t)
 	manifest, images := buildFlannel(t)
 	a := startWithPlugin(t, cluster.Options{

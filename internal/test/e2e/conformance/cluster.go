@@ -74,7 +74,7 @@ const clusterHead = `[Cluster policies](../run/cluster-network-policy.md) are te
 sigs.k8s.io/network-policy-api, with all its features. The cases are unchanged, but a probe retries for a minute instead
 of ten seconds. On a kernel without SCTP, the cases that send it are not run, and the pods have no SCTP servers.
 
-~make soak-cluster-policy~ checks this table and
+~make soak-policy~ checks this table and
 [the outcome of each case](../../internal/test/e2e/conformance/testdata/cluster-cases.txt); add ~CONFORMANCE=write~ to
 rewrite them.
 

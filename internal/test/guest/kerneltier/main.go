@@ -27,6 +27,7 @@ import (
 	"runtime"
 	"slices"
 	"strings"
+	"sync"
 	"syscall"
 	"time"
 
@@ -41,6 +42,8 @@ const (
 	machineVariable = "CNIKIT_MACHINE"
 
 	skipsFile = "skips" // among the files that the guest returns
+
+	testsPerGuest = 150 // a guest uses one core, on which more tests can take over an hour
 )
 
 //go:embed machine.sh
@@ -78,13 +81,13 @@ func run(ctx context.Context, line string, command []string) error {
 	if err != nil {
 		return err
 	}
-	unit, others := unitTests(short)
-	if !others {
+	unit, others := splitTiers(short)
+	if len(others) == 0 {
 		fmt.Fprintln(os.Stdout, "PASS")
 		return nil
 	}
 
-	args = append(args, skipping(args, unit))
+	args = skipping(args, unit)
 	if os.Getenv(testenv.PrebuiltVariable) == "" {
 		if _, err := runHere(ctx, kernel.Arch, program, args); err != nil {
 			return err
@@ -97,7 +100,7 @@ func run(ctx context.Context, line string, command []string) error {
 			return err
 		}
 	}
-	return runInGuest(ctx, line, append([]string{machine, program}, args...))
+	return runInGuests(ctx, line, append([]string{machine, program}, args...), others)
 }
 
 // runHere runs tests on this machine, and lets them build their programs for an architecture too.
@@ -122,8 +125,8 @@ func buildTests(ctx context.Context, arch, program string) error {
 	return nil
 }
 
-// unitTests returns the tests that ran completely with -test.short, and whether the output has other tests.
-func unitTests(output string) (unit []string, others bool) {
+// splitTiers returns the tests that ran completely with -test.short, and the others.
+func splitTiers(output string) (unit, others []string) {
 	skipped := map[string]bool{}
 	for _, match := range regexp.MustCompile(`(?m)^ *--- SKIP: ([^/ ]+)`).FindAllStringSubmatch(output, -1) {
 		skipped[match[1]] = true
@@ -133,18 +136,46 @@ func unitTests(output string) (unit []string, others bool) {
 			unit = append(unit, match[1])
 		}
 	}
-	return unit, len(skipped) > 0
+	return unit, slices.Sorted(maps.Keys(skipped))
 }
 
-// skipping returns a flag that skips tests in addition to those that the arguments skip.
-func skipping(args, tests []string) string {
+// skipping returns the arguments with a flag that also skips these tests.
+func skipping(args, tests []string) []string {
 	patterns := []string{"^(" + strings.Join(tests, "|") + ")$"}
 	for _, arg := range args {
 		if pattern, ok := strings.CutPrefix(arg, "-test.skip="); ok && pattern != "" {
 			patterns = append(patterns, pattern)
 		}
 	}
-	return "-test.skip=" + strings.Join(patterns, "|")
+	return append(slices.Clone(args), "-test.skip="+strings.Join(patterns, "|"))
+}
+
+// share returns the arguments for one or more guests, which together run each test once.
+func share(args, tests []string) [][]string {
+	guests := make([][]string, 1+len(tests)/testsPerGuest)
+	for g := range guests {
+		var elsewhere []string
+		for i, test := range tests {
+			if i%len(guests) != g {
+				elsewhere = append(elsewhere, test)
+			}
+		}
+		guests[g] = skipping(args, elsewhere)
+	}
+	return guests
+}
+
+// runInGuests runs the tests in as many guests as they need, side by side.
+func runInGuests(ctx context.Context, kernel string, args, tests []string) error {
+	guests := share(append(args, "-test.parallel=2"), tests) // one test computes while another waits
+	errs := make([]error, len(guests))
+
+	var running sync.WaitGroup
+	for i, args := range guests {
+		running.Go(func() { errs[i] = runInGuest(ctx, kernel, args) })
+	}
+	running.Wait()
+	return errors.Join(errs...)
 }
 
 // runInGuest passes the arguments to machine.sh in a guest.

@@ -1,7 +1,10 @@
 package main
 
 import (
+	"fmt"
 	"os/exec"
+	"regexp"
+	"slices"
 	"strings"
 	"testing"
 
@@ -62,11 +65,26 @@ func TestAFailureInTheGuestFails(t *testing.T) {
 	assert.NoFileExists(t, "testdata/failing/written", "the guest changed a file of the host")
 }
 
-func TestUnitTests(t *testing.T) {
-	unit, others := unitTests("--- PASS: TestA (0.00s)\n--- SKIP: TestB (0.00s)\n--- PASS: TestC (0.00s)\n" +
+func TestSplitTiers(t *testing.T) {
+	unit, others := splitTiers("--- PASS: TestA (0.00s)\n--- SKIP: TestB (0.00s)\n--- PASS: TestC (0.00s)\n" +
 		"    --- SKIP: TestC/x (0.00s)\nPASS\n")
 	assert.Equal(t, []string{"TestA"}, unit)
-	assert.True(t, others)
-	_, others = unitTests("--- PASS: TestA (0.00s)\nPASS\n")
-	assert.False(t, others)
+	assert.Equal(t, []string{"TestB", "TestC"}, others)
+	_, others = splitTiers("--- PASS: TestA (0.00s)\nPASS\n")
+	assert.Empty(t, others)
+}
+
+func TestGuestsRunEachTestOnce(t *testing.T) {
+	var tests, run []string
+	for i := range testsPerGuest + 1 {
+		tests = append(tests, fmt.Sprint("Test", i))
+	}
+
+	guests := share([]string{"-test.skip=^Test0$"}, tests)
+	require.Len(t, guests, 2)
+	for _, args := range guests {
+		skips := regexp.MustCompile(strings.TrimPrefix(args[len(args)-1], "-test.skip="))
+		run = append(run, slices.DeleteFunc(slices.Clone(tests), skips.MatchString)...)
+	}
+	assert.ElementsMatch(t, tests[1:], run)
 }
