@@ -158,8 +158,9 @@ except = $$($(GO) list $(1) | grep -vxFf <($(GO) list $(2)))
 
 BPF_PACKAGES := ./datapath/... $(addprefix ./examples/,datapath-extension order-hooks count-and-drop redirect-packets trace-verdicts)
 
-# The tests of these run the Go compiler, which takes hours in an emulator and says nothing about the kernel.
+# These tests run the Go compiler, which takes hours in an emulator and says nothing about the kernel.
 BUILD_PACKAGES := ./examples/cnikit-init ./examples/bridge-vxlan/deploy/... ./internal/test/archtest ./internal/tools/...
+BUILD_TESTS    := ^TestGeneratedFilesAreCurrent$$
 
 soak-cnitest soak-oldest-cnitest: PACKAGES = ./cni/cnitest/...
 soak-cni soak-oldest-cni:         PACKAGES = $(call except,./cni/...,./cni/cnitest/...)
@@ -197,7 +198,8 @@ $(AREAS:%=soak-%):
 soak-arm64: setup-arm64
 $(GUESTS:%=soak-%):
 	CGO_ENABLED=0 $(GO) build -o $(CACHE)/ ./internal/test/guest/kerneltier
-	$(GUEST_ENV) CNIKIT_KERNEL=$(KERNEL) CGO_ENABLED=0 timeout 1h $(GO) test -v -vet=off -exec $(CURDIR)/$(CACHE)/kerneltier -p 2 -parallel 4 -timeout 1h $(TESTFLAGS) $(PACKAGES)
+	$(GUEST_ENV) CNIKIT_KERNEL=$(KERNEL) CGO_ENABLED=0 timeout 1h $(GO) test -v -vet=off -exec $(CURDIR)/$(CACHE)/kerneltier \
+		-p 2 -parallel 4 -timeout 1h -skip '$(BUILD_TESTS)' $(TESTFLAGS) $(PACKAGES)
 soak-newest:
 	scripts/newest.sh
 soak-e2e: components # soak-outages and soak-policy run the rest of "make e2e" at full size

@@ -373,13 +373,7 @@ func buildLibcni(t *testing.T) libcni {
 	t.Helper()
 	source, err := filepath.Abs("testdata/libcni/main.go")
 	require.NoError(t, err)
-	program := filepath.Join(t.TempDir(), "libcni")
-	build := exec.Command(testenv.Tool(t, "go"), "build", "-C", "../../internal/test/interop",
-		"-ldflags=-w", "-o", program, source)
-	build.Env = append(os.Environ(), "CGO_ENABLED=0", "GOTOOLCHAIN=auto")
-	out, err := build.CombinedOutput()
-	require.NoError(t, err, "%s", out)
-	return libcni(program)
+	return libcni(filepath.Join(testenv.Peers(t, source), "main"))
 }
 
 // do runs the command as libcni does, with the executed plugins of k.

@@ -72,7 +72,7 @@ func object(t testing.TB, flags ...string) []byte { return compile(t, "object.c"
 
 // guestFiles returns the objects that the tests in a guest need.
 func guestFiles(t testing.TB) map[string][]byte {
-	files := map[string][]byte{guestObject: object(t), guestReleased: must(buildReleased())(t)}
+	files := map[string][]byte{guestObject: object(t), guestReleased: must(os.ReadFile(buildReleased(t)))(t)}
 	for _, variant := range []string{plain, more, swapped} {
 		files["/state.c"+variant] = compile(t, "state.c", strings.Fields(variant)...)
 	}

@@ -7,7 +7,6 @@ import (
 	"os/exec"
 	"path/filepath"
 	"strings"
-	"sync"
 	"testing"
 
 	"github.com/cilium/ebpf"
@@ -22,20 +21,11 @@ import (
 
 const guestReleased = "/released"
 
-// buildReleased returns testdata/released, built in the tree of the commit 515930f15a.
-var buildReleased = sync.OnceValues(func() ([]byte, error) {
-	const script = `dir=$(mktemp -d); trap 'rm -rf "$dir"' EXIT
-		git -C ../.. archive 515930f15a | tar -xC "$dir"; cp -r testdata/released "$dir"; cd "$dir"
-		CGO_ENABLED=0 go build -buildvcs=false -ldflags='-s -w' -o program ./released; cat program`
-	var messages strings.Builder
-	cmd := exec.Command("sh", "-ec", script)
-	cmd.Stderr = &messages
-	program, err := cmd.Output()
-	if err != nil {
-		err = fmt.Errorf("%w: the test needs a clone with the whole history (git fetch --unshallow)\n%s", err, &messages)
-	}
-	return program, err
-})
+// buildReleased builds testdata/released in the tree of the commit 515930f15a, and returns its path.
+func buildReleased(t testing.TB) string {
+	const script = `cp -r "$TESTS/testdata/released" .; go build -buildvcs=false -ldflags='-s -w' -o "$BIN" ./released`
+	return filepath.Join(testenv.Released(t, "515930f15a", script), "released")
+}
 
 // The release attaches an extension through a host, and a hook through package attach. This version takes both over,
 // the release returns, and this version changes the maps. No packet passes a hook meanwhile.
@@ -45,8 +35,7 @@ func TestBothPinsOfTheReleaseAreTakenOver(t *testing.T) {
 	program, objectFile := guestReleased, filepath.Join(t.TempDir(), "object")
 	if !inGuest() {
 		testenv.Long(t)
-		program = objectFile + "-released"
-		require.NoError(t, os.WriteFile(program, must(buildReleased())(t), 0o700)) // before other tests fork
+		program = buildReleased(t)
 	}
 	t.Parallel()
 	require.NoError(t, os.WriteFile(objectFile, compile(t, "state.c"), 0o600))

@@ -10,7 +10,6 @@ import (
 	"net"
 	"net/http"
 	"os"
-	"os/exec"
 	"path/filepath"
 	"regexp"
 	"slices"
@@ -222,15 +221,12 @@ func TestANodeOnAnotherLinkFailsTheCheck(t *testing.T) {
 // The runtime deletes a pod with the conflist of the moment, or with the one of its ADD.
 func TestPodsOfTheLastReleaseStayAndCanBeDeleted(t *testing.T) {
 	testenv.Long(t)
-	released := t.TempDir()
-	const build = `git -C ../.. archive 4992cb1f42 | tar -xC "$0"; cd "$0"; mkdir bin
-		CGO_ENABLED=0 go build -ldflags=-w -o bin ./examples/custom-agent ./examples/bridge-vxlan/cnikit-ptp
-		ln bin/cnikit-ptp bin/cnikit-ipam; ln bin/cnikit-ptp bin/cnikit-portmap`
-	output, err := exec.CommandContext(t.Context(), "sh", "-ec", build, released).CombinedOutput()
-	require.NoError(t, err, "the test needs a clone with the whole history (git fetch --unshallow)\n%s", output)
+	released := testenv.Released(t, "4992cb1f42", `
+		go build -ldflags=-w -o "$BIN" ./examples/custom-agent ./examples/bridge-vxlan/cnikit-ptp
+		cd "$BIN"; ln -f cnikit-ptp cnikit-ipam; ln -f cnikit-ptp cnikit-portmap`)
 
 	program := filepath.Join(t.TempDir(), name)
-	require.NoError(t, os.Symlink(filepath.Join(released, "bin", name), program))
+	require.NoError(t, os.Symlink(filepath.Join(released, name), program))
 	nodes := overlaytest.Nodes(t, 2, program)
 	one, two, api := nodes[0], nodes[1], newAPIServer(t, nodes)
 	join(one, api)
@@ -247,7 +243,7 @@ func TestPodsOfTheLastReleaseStayAndCanBeDeleted(t *testing.T) {
 	newcomer := two.AddPod("open/newcomer")
 	newcomer.Reach(open)
 	one.AddPod("open/client").Reach(open)
-	_, err = newcomer.Ping(t.Context(), cnitest.Ping{To: closed.IPs[0], Timeout: time.Second})
+	_, err := newcomer.Ping(t.Context(), cnitest.Ping{To: closed.IPs[0], Timeout: time.Second})
 	require.ErrorIs(t, err, cnitest.ErrNoReply, "the policy still holds")
 
 	for _, pod := range []*overlaytest.Pod{open, closed, newcomer} {

@@ -49,12 +49,7 @@ func executables(t *testing.T) (ours, theirs executable) {
 func buildHostLocal(t *testing.T) string {
 	t.Helper()
 	const pkg = "github.com/containernetworking/plugins/plugins/ipam/host-local"
-	path := filepath.Join(t.TempDir(), "host-local")
-	build := exec.Command(testenv.Tool(t, "go"), "build", "-C", "../../internal/test/interop", "-o", path, pkg)
-	build.Env = append(os.Environ(), "CGO_ENABLED=0")
-	out, err := build.CombinedOutput()
-	require.NoError(t, err, "build %s: %s", pkg, out)
-	return path
+	return filepath.Join(testenv.Peers(t, pkg), "host-local")
 }
 
 // in returns the executable with another's data directory.

@@ -5,7 +5,6 @@ import (
 	"net"
 	"net/netip"
 	"os"
-	"os/exec"
 	"path/filepath"
 	"regexp"
 	"slices"
@@ -17,6 +16,7 @@ import (
 
 	"github.com/cnikit/cnikit/cni/cnitest"
 	"github.com/cnikit/cnikit/cni/install"
+	"github.com/cnikit/cnikit/internal/test/testenv"
 )
 
 // A release is an agent and a directory with its plugins.
@@ -40,12 +40,8 @@ func nextRelease(t *testing.T) release {
 // released builds a commit, which the clone must have, with programs of examples/bridge-vxlan that it had. Its
 // dependencies take minutes.
 func released(t *testing.T, commit string, folders ...string) release {
-	dir := t.TempDir()
-	const script = `cd ../..; git archive "$1" | tar -xC "$0"; cd "$0"; shift
-		for p; do CGO_ENABLED=0 go build -ldflags=-w -o cnikit-${p#cnikit-} ./examples/bridge-vxlan/$p; done`
-	out, err := exec.CommandContext(t.Context(),
-		"sh", append([]string{"-ec", script, dir, commit}, folders...)...).CombinedOutput()
-	require.NoError(t, err, "the test needs a clone with the whole history (git fetch --unshallow)\n%s", out)
+	dir := testenv.Released(t, commit, "for p in "+strings.Join(folders, " ")+`
+		do go build -ldflags=-w -o "$BIN/cnikit-${p#cnikit-}" ./examples/bridge-vxlan/$p; done`)
 	return release{filepath.Join(dir, "cnikit-agent"), dir}
 }
 

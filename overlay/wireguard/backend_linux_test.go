@@ -29,8 +29,7 @@ import (
 	"github.com/cnikit/cnikit/reconcile"
 )
 
-// TestInGuests runs a sample with the kernel's device. "make soak-oldest-overlay" and "make soak-middle" run
-// all tests with it.
+// TestInGuests runs a sample with the kernel's device. "make soak-oldest-overlay" runs all tests with it.
 func TestInGuests(t *testing.T) {
 	const sample = "^Test(Conformance|DeviceKeepsItsKey)$/^(mtu|cleanup)$/^(fits_the_overhead|leaves_nothing)$"
 	guest.Test(t, sample, guest.Options{

@@ -59,6 +59,29 @@ func Peers(t testing.TB, pkgs ...string) string {
 	return filepath.Dir(buildPrograms(t, peers+" "+strings.Join(pkgs, " "), peers, env, pkgs...)[0])
 }
 
+// Released runs a shell script in the tree of an earlier commit, and returns $BIN, into which the script has built
+// programs. $TESTS is the test's directory. The programs are cached as in [Build].
+func Released(t testing.TB, commit, script string) string {
+	t.Helper()
+	dir, done := buildDir(t, commit+" "+script)
+	defer done()
+
+	bin := filepath.Join(dir, "bin")
+	if present, _ := os.ReadDir(bin); trusted(dir) && len(present) > 0 {
+		return bin
+	}
+
+	const unpack = `TESTS=$PWD; rm -rf "$0"; mkdir -p "$0" "$BIN"; git -C "$1" archive "$2" | tar -xC "$0"; cd "$0"; `
+	build := exec.Command("sh", "-ec", unpack+script, filepath.Join(dir, "tree"), filepath.Dir(above(t, "go.mod")), commit)
+	build.Env = append(os.Environ(), "BIN="+bin, "CGO_ENABLED=0")
+	if out, err := build.CombinedOutput(); err != nil {
+		t.Fatalf("build %s, which needs a clone with the whole history (git fetch --unshallow): %v\n%s", commit, err, out)
+	}
+
+	upToDate.Store(dir, true)
+	return bin
+}
+
 // These variables let one machine build the programs for the tests of another, which shares its cache.
 const (
 	// AlsoBuildVariable names a further GOARCH for which [Build] and [Peers] build.
@@ -92,13 +115,17 @@ func buildPrograms(t testing.TB, key, from string, env []string, pkgs ...string)
 // upToDate has the directories that this process has built into.
 var upToDate sync.Map //nolint:gochecknoglobals // tests do not share another value
 
+// trusted reports whether the programs in a directory need no check by the go command.
+func trusted(dir string) bool {
+	_, built := upToDate.Load(dir)
+	return built || os.Getenv(PrebuiltVariable) != ""
+}
+
 // buildOnce builds programs into dir, unless this process has done so: the go command needs up to a second
 // to find that a program is up to date. The linker omits debug information, which takes half of its time.
 func buildOnce(t testing.TB, dir, from string, env []string, pkgs ...string) {
 	t.Helper()
-	_, built := upToDate.Load(dir)
-	built = built || os.Getenv(PrebuiltVariable) != ""
-	if present, _ := os.ReadDir(dir); built && len(present) == len(pkgs) {
+	if present, _ := os.ReadDir(dir); trusted(dir) && len(present) == len(pkgs) {
 		return
 	}
 	build := exec.Command(Tool(t, "go"),

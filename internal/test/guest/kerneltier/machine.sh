@@ -27,5 +27,8 @@ if [ "$kind" = docker ]; then # on Ubuntu, which also sets rp_filter for all int
 	iptables -t nat -A POSTROUTING -s 172.17.0.0/16 ! -o docker0 -j MASQUERADE
 fi
 
+# Compiling would take hours here, so it fails at once, with this name in the error.
+export GOFLAGS="${GOFLAGS:-} -toolexec=build-on-the-host-with-testenv"
+
 unset CNIKIT_GUEST CNIKIT_GUEST_OUT
 exec "$@"
