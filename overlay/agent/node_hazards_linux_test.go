@@ -18,6 +18,7 @@ import (
 	"github.com/cnikit/cnikit/datapath/attach"
 	"github.com/cnikit/cnikit/datapath/extension"
 	"github.com/cnikit/cnikit/datapath/extension/extensiontest"
+	"github.com/cnikit/cnikit/internal/test/testenv"
 )
 
 func (h *host) index(t *testing.T, name string) int {
@@ -28,6 +29,7 @@ func (h *host) index(t *testing.T, name string) int {
 
 // foreign attaches the program "foreign" of another tool, until the test ends or the result is closed.
 func foreign(t *testing.T, point attach.Point) *attach.Attachment {
+	testenv.BPF(t)
 	points := attach.Points{point: "foreign"}
 	spec, err := attach.PassAll(points)
 	require.NoError(t, err)
