@@ -154,7 +154,10 @@ func (c *Conn) WriteAddress(link netlink.Link, w reconcile.Write[netip.Prefix, A
 		if err := c.ReplaceAddr(link, addr); err != nil {
 			return err
 		}
-		return c.DemoteBroadcast(w.Key.Addr())
+
+		// Even if another tunnel's local route comes first: once that device is removed, a broadcast route ahead of ours
+		// would make the kernel delete all routes with this source.
+		return c.moveBroadcastLast(w.Key.Addr())
 	}
 
 	// Duplicate address detection would make the address unusable for a second, although nobody could answer.
@@ -174,7 +177,10 @@ func (c *Conn) DemoteBroadcast(addr netip.Addr) error {
 	if err == nil && len(taken) > 0 && taken[0].Type == unix.RTN_LOCAL {
 		return nil
 	}
+	return c.moveBroadcastLast(addr)
+}
 
+func (c *Conn) moveBroadcastLast(addr netip.Addr) error {
 	routes, err := c.localRoutes(addr, unix.RTN_BROADCAST, netlink.FAMILY_V4)
 	if err != nil {
 		return err
