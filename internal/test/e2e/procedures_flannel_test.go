@@ -210,9 +210,9 @@ func (o *migration) goBack(t *testing.T) {
 	o.awaitStep(t, flannelCarries, o.links...)
 }
 
-// goBackAfterRemoval is goBack under traffic, for nodes without flannel's devices. flanneld announces its node before it
-// brings its new devices up (RegisterNetwork of its vxlan backend), so a peer can send to a device that is down. Only
-// datagrams between pods may be lost, and no more than were sent during that function.
+// goBackAfterRemoval is goBack under traffic, for nodes without flannel's devices. flanneld announces its node before
+// it brings its new devices up (RegisterNetwork of its vxlan backend), so a peer can send to a device that is down.
+// Only datagrams between pods may be lost, and no more than were sent during that function.
 func (o *migration) goBackAfterRemoval(t *testing.T, pods []*pod) {
 	o.requireFlows(t, pods, func() { o.run(t, "flannel back") })
 
