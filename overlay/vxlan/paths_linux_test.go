@@ -222,6 +222,25 @@ func TestBroadcastRouteDoesNotHideTheTunnelAddress(t *testing.T) {
 	assert.Equal(t, before, n.Run(broadcast), "the route belongs to another link")
 }
 
+// Two tunnels have the address during a switch of backends.
+func TestRoutesOutliveAnotherTunnelWithTheSameAddress(t *testing.T) {
+	f := newFabric(t, 3)
+	n := f.nodes[0]
+	n.Run("ip link add other up type bridge")
+	n.Run("ip address add 10.244.1.0/32 dev other")
+	n.Run("ip route flush table local type broadcast 10.244.1.0")
+	n.Run("ip route append broadcast 10.244.1.0 dev pod table local proto kernel scope link src 10.244.1.1")
+	f.start(vxlan.Config{})
+	allReach(f.nodes...)
+
+	const routes = "ip route show src 10.244.1.0"
+	before := n.Run(routes)
+	require.NotEmpty(t, before)
+	n.stop() // or it would repair them
+	n.Run("ip link delete other")
+	assert.Equal(t, before, n.Run(routes))
+}
+
 // The test of the agent in examples/bridge-vxlan shows that no packets are lost.
 func TestStrictFilterWithMasquerading(t *testing.T) {
 	f := newFabric(t, 2)
