@@ -125,9 +125,9 @@ func appendEffect(b []byte, name string, attrs nlmsg.Attrs) []byte {
 	for _, kind := range known.numbers {
 		b = binary.BigEndian.AppendUint32(b, attrs.Get(kind).Number())
 	}
-	if name == "nat" {
+	for _, kind := range known.natFlags {
 		const implied = unix.NF_NAT_RANGE_MAP_IPS | unix.NF_NAT_RANGE_PROTO_SPECIFIED // the kernel adds these
-		b = binary.BigEndian.AppendUint32(b, attrs.Get(unix.NFTA_NAT_FLAGS).Number()&^implied)
+		b = binary.BigEndian.AppendUint32(b, attrs.Get(kind).Number()&^implied)
 	}
 	for _, kind := range known.plain {
 		add(attrs.Get(kind))
@@ -142,7 +142,7 @@ func appendEffect(b []byte, name string, attrs nlmsg.Attrs) []byte {
 }
 
 // attributes has the types of the attributes of an expression, by their encoding. An absent number is 0.
-type attributes struct{ registers, numbers, plain, constants []uint16 }
+type attributes struct{ registers, numbers, natFlags, plain, constants []uint16 }
 
 // BitwiseOp is NFTA_BITWISE_OP, which x/sys lacks; its value 0 is "mask, then xor".
 const BitwiseOp = 6
@@ -152,41 +152,62 @@ const BitwiseOp = 6
 func attributesOf(expression string) (a attributes) {
 	switch expression {
 	case "meta":
-		a.registers, a.numbers = []uint16{unix.NFTA_META_DREG, unix.NFTA_META_SREG}, []uint16{unix.NFTA_META_KEY}
+		a.registers = []uint16{unix.NFTA_META_DREG, unix.NFTA_META_SREG}
+		a.numbers = []uint16{unix.NFTA_META_KEY}
+
 	case "ct":
-		a.registers, a.numbers = []uint16{unix.NFTA_CT_DREG, unix.NFTA_CT_SREG}, []uint16{unix.NFTA_CT_KEY}
+		a.registers = []uint16{unix.NFTA_CT_DREG, unix.NFTA_CT_SREG}
+		a.numbers = []uint16{unix.NFTA_CT_KEY}
 		a.plain = []uint16{unix.NFTA_CT_DIRECTION}
+
 	case "fib":
-		a.registers, a.numbers = []uint16{unix.NFTA_FIB_DREG}, []uint16{unix.NFTA_FIB_RESULT, unix.NFTA_FIB_FLAGS}
+		a.registers = []uint16{unix.NFTA_FIB_DREG}
+		a.numbers = []uint16{unix.NFTA_FIB_RESULT, unix.NFTA_FIB_FLAGS}
+
 	case "payload":
 		a.registers = []uint16{unix.NFTA_PAYLOAD_DREG, unix.NFTA_PAYLOAD_SREG}
 		a.numbers = []uint16{unix.NFTA_PAYLOAD_BASE, unix.NFTA_PAYLOAD_OFFSET, unix.NFTA_PAYLOAD_LEN}
+
 	case "bitwise":
 		a.registers = []uint16{unix.NFTA_BITWISE_SREG, unix.NFTA_BITWISE_DREG}
 		a.numbers = []uint16{unix.NFTA_BITWISE_LEN, BitwiseOp}
 		a.constants = []uint16{unix.NFTA_BITWISE_MASK, unix.NFTA_BITWISE_XOR}
+
 	case "cmp":
-		a.registers, a.numbers = []uint16{unix.NFTA_CMP_SREG}, []uint16{unix.NFTA_CMP_OP}
+		a.registers = []uint16{unix.NFTA_CMP_SREG}
+		a.numbers = []uint16{unix.NFTA_CMP_OP}
 		a.constants = []uint16{unix.NFTA_CMP_DATA}
+
 	case "lookup":
 		a.registers = []uint16{unix.NFTA_LOOKUP_SREG, unix.NFTA_LOOKUP_DREG}
-		a.numbers, a.plain = []uint16{unix.NFTA_LOOKUP_FLAGS}, []uint16{unix.NFTA_LOOKUP_SET}
+		a.numbers = []uint16{unix.NFTA_LOOKUP_FLAGS}
+		a.plain = []uint16{unix.NFTA_LOOKUP_SET}
+
 	case "masq":
 		a.registers = []uint16{unix.NFTA_MASQ_REG_PROTO_MIN, unix.NFTA_MASQ_REG_PROTO_MAX}
 		a.numbers = []uint16{unix.NFTA_MASQ_FLAGS}
+
 	case "nat":
 		a.registers = []uint16{unix.NFTA_NAT_REG_ADDR_MIN, unix.NFTA_NAT_REG_PROTO_MIN}
 		a.numbers = []uint16{unix.NFTA_NAT_TYPE, unix.NFTA_NAT_FAMILY}
+		a.natFlags = []uint16{unix.NFTA_NAT_FLAGS}
+
 	case "dynset":
-		a.registers, a.numbers = []uint16{unix.NFTA_DYNSET_SREG_KEY}, []uint16{unix.NFTA_DYNSET_OP}
+		a.registers = []uint16{unix.NFTA_DYNSET_SREG_KEY}
+		a.numbers = []uint16{unix.NFTA_DYNSET_OP}
 		a.plain = []uint16{unix.NFTA_DYNSET_SET_NAME}
+
 	case "objref":
-		a.registers, a.numbers = []uint16{unix.NFTA_OBJREF_SET_SREG}, []uint16{unix.NFTA_OBJREF_IMM_TYPE}
+		a.registers = []uint16{unix.NFTA_OBJREF_SET_SREG}
+		a.numbers = []uint16{unix.NFTA_OBJREF_IMM_TYPE}
 		a.plain = []uint16{unix.NFTA_OBJREF_SET_NAME, unix.NFTA_OBJREF_IMM_NAME}
+
 	case "log":
 		a.plain = []uint16{unix.NFTA_LOG_GROUP, unix.NFTA_LOG_PREFIX}
+
 	case "immediate":
-		a.registers, a.constants = []uint16{unix.NFTA_IMMEDIATE_DREG}, []uint16{unix.NFTA_IMMEDIATE_DATA}
+		a.registers = []uint16{unix.NFTA_IMMEDIATE_DREG}
+		a.constants = []uint16{unix.NFTA_IMMEDIATE_DATA}
 	}
 	return a
 }
