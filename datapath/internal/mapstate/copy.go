@@ -124,18 +124,14 @@ func keysOf(m *ebpf.Map) (map[string]bool, error) {
 }
 
 // run replays the old map's writes and deletions since the last run. It refuses the map if the entries don't fit.
-func (c *entryCopier) run() error {
-	present, err := keysOf(c.from)
-	if err == nil && c.to.Type() == ebpf.LPMTrie {
-		c.prefixes, err = keysOf(c.to)
-	}
-
-	// Deletions come first, to make room.
-	for key := range c.copied {
-		if err == nil && !present[key] {
-			err = c.copy([]byte(key), nil)
+func (c *entryCopier) run() (err error) {
+	if c.to.Type() == ebpf.LPMTrie {
+		if c.prefixes, err = keysOf(c.to); err != nil {
+			return err
 		}
 	}
+
+	err = c.replayDeletions() // first, to make room
 	if err == nil {
 		err = Each(c.from, c.copy)
 	}
@@ -144,6 +140,20 @@ func (c *entryCopier) run() error {
 	overflowed := err == nil && len(c.copied) > int(c.to.MaxEntries())
 	if errors.Is(err, syscall.E2BIG) || errors.Is(err, syscall.ENOSPC) || overflowed {
 		return refuse("its entries do not fit into %d", c.to.MaxEntries())
+	}
+	return err
+}
+
+func (c *entryCopier) replayDeletions() error {
+	if len(c.copied) == 0 {
+		return nil
+	}
+
+	present, err := keysOf(c.from)
+	for key := range c.copied {
+		if err == nil && !present[key] {
+			err = c.copy([]byte(key), nil)
+		}
 	}
 	return err
 }
