@@ -189,7 +189,7 @@ func (h *host) inventory(t *testing.T) string {
 
 // A journey takes both nodes through stages, one node after the other.
 type journey struct {
-	name        string // begins with its part of "make soak"
+	name        string
 	stages      []stage
 	flags       string // in all stages
 	keyed       bool   // the nodes have their keys from the start
