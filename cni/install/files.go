@@ -43,7 +43,7 @@ type Options struct {
 // Files are named files in a directory, as a target of an engine. The embedded table has the wanted files by name;
 // its methods are safe for concurrent use. A wanted name that is not in Options.Names is an error of that key.
 //
-// Temporary files of the same names that remain after a crash are deleted.
+// Temporary files of the same names that remain after a crash are deleted once they are a minute old.
 type Files struct {
 	*reconcile.Table[string, File]
 	store *store
@@ -101,15 +101,15 @@ func (f folder) watchFor(ctx context.Context, t reconcile.Target, trigger func(.
 
 // Cleanup deletes the managed files, whether wanted or not, and their temporary files. The directory stays,
 // and may be absent. Run Cleanup only while the engine does not run: the engine would write the files again.
-func (f *Files) Cleanup(ctx context.Context) error {
-	seen, err := f.store.Observe(ctx)
+func (f *Files) Cleanup(context.Context) error {
+	names, err := f.store.list()
 	if err != nil {
 		return err
 	}
 
 	var errs []error
-	for name, file := range seen {
-		errs = append(errs, f.store.Delete(ctx, name, file))
+	for _, name := range names {
+		errs = append(errs, f.store.remove(name))
 	}
 	return errors.Join(errs...)
 }
@@ -133,7 +133,7 @@ func (s *store) Observe(context.Context) (map[string]File, error) {
 	}
 
 	seen := map[string]File{}
-	for _, name := range names {
+	for _, name := range slices.DeleteFunc(names, s.mayBeInUse) {
 		f, err := read(s.path(name))
 		switch {
 		case errors.Is(err, fs.ErrNotExist): // gone since the listing
@@ -145,6 +145,17 @@ func (s *store) Observe(context.Context) (map[string]File, error) {
 		}
 	}
 	return seen, nil
+}
+
+// mayBeInUse reports whether name is a recent temporary file. Another process that calls [WriteFile], such as the next
+// version of the installer, may be about to rename it.
+func (s *store) mayBeInUse(name string) bool {
+	if _, temporary := tempOf(name); !temporary {
+		return false
+	}
+
+	info, err := os.Lstat(s.path(name))
+	return err == nil && time.Since(info.ModTime()).Abs() < time.Minute
 }
 
 // read returns a file. A file that is not regular has no content and a mode that is never wanted.

@@ -8,6 +8,7 @@ import (
 	"path/filepath"
 	"runtime"
 	"testing"
+	"time"
 
 	"github.com/stretchr/testify/require"
 
@@ -122,9 +123,18 @@ func TestFiles(t *testing.T) {
 		ours := []string{name, "old.conflist", "." + name + tempMark + "123"}
 		for _, n := range append(append([]string{}, foreign...), ours...) {
 			require.NoError(t, os.WriteFile(filepath.Join(dir, n), nil, 0o644))
+			require.NoError(t, os.Chtimes(filepath.Join(dir, n), time.Time{}, time.Now().Add(-2*time.Minute)))
 		}
 		require.Equal(t, 3, round(t, fresh(t, dir, nil)).Deleted)
 		require.Equal(t, foreign, list(t, dir))
+	})
+	t.Run("another process is writing/its temporary file stays", func(t *testing.T) {
+		dir := t.TempDir()
+		staged := filepath.Join(dir, "."+name+tempMark+"123")
+		require.NoError(t, os.WriteFile(staged, nil, 0o644))
+
+		require.Empty(t, round(t, fresh(t, dir, hello)).Failed)
+		require.FileExists(t, staged)
 	})
 	t.Run("before the first replace/nothing is deleted", func(t *testing.T) {
 		dir := t.TempDir()
