@@ -115,7 +115,7 @@ func (h *host) putPlugin(t *testing.T, name, versions string) {
 	t.Helper()
 	require.NoError(t, os.MkdirAll(h.path("bin"), 0o755))
 	script := "#!/bin/sh\necho '{\"cniVersion\":\"1.0.0\",\"supportedVersions\":[" + versions + "]}'\n"
-	require.NoError(t, install.WriteFile(h.path("bin", name), install.File{Content: []byte(script), Mode: 0o755}))
+	h.replaceExecutable(t, name, script, 0o755)
 }
 
 // A runtime uses the highest version of the list, and a chained plugin may refuse it.

@@ -9,7 +9,6 @@ import (
 	"github.com/stretchr/testify/require"
 
 	"github.com/cnikit/cnikit/cni/chain"
-	"github.com/cnikit/cnikit/cni/install"
 )
 
 const foreignScript = "#!/bin/sh\n"
@@ -38,7 +37,7 @@ func TestAgentKeepsLoopbackUntilAnotherComes(t *testing.T) {
 	require.NotContains(t, readText(t, h.path("bin", ".cnikit-agent.cnikit-installed")), loopbackType,
 		"earlier agents read this record")
 
-	require.NoError(t, install.WriteFile(path, install.File{Content: []byte(foreignScript)}))
+	h.replaceExecutable(t, loopbackType, foreignScript, 0o644)
 	h.awaitWarning(t, finding("loopback-missing", loopbackType), true)
 	require.NoError(t, os.Chmod(path, 0o755))
 	h.awaitWarning(t, finding("loopback-missing", ""), false)

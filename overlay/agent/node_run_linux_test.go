@@ -15,7 +15,6 @@ import (
 
 	"github.com/cnikit/cnikit/cni/chain"
 	"github.com/cnikit/cnikit/cni/cnitest"
-	"github.com/cnikit/cnikit/cni/install"
 	"github.com/cnikit/cnikit/overlay"
 )
 
@@ -207,7 +206,7 @@ func TestAgentWorksWithoutInotify(t *testing.T) {
 	repaired()
 	h.publish(t, nodeA())
 	h.routes(t, nil, []string{"10.244.2.0/24"})
-	require.NoError(t, install.WriteFile(h.path("bin", "cnikit-ipam"), install.File{Mode: 0o755}))
+	h.replaceExecutable(t, "cnikit-ipam", "", 0o755)
 	awaitText(t, step, contentOf(h.path("bin", "cnikit-ipam")), func(s string) bool { return s != "" })
 	h.stop(t)
 }

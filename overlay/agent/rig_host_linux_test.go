@@ -19,6 +19,7 @@ import (
 	"github.com/cnikit/cnikit/cni/chain"
 	"github.com/cnikit/cnikit/cni/cnitest"
 	"github.com/cnikit/cnikit/cni/install"
+	"github.com/cnikit/cnikit/internal/disk"
 	"github.com/cnikit/cnikit/internal/test/rig"
 	"github.com/cnikit/cnikit/internal/test/testenv"
 	"github.com/cnikit/cnikit/overlay"
@@ -274,6 +275,12 @@ func readText(t testing.TB, path string) string {
 func (h *host) put(t testing.TB, path, content string) {
 	require.NoError(t, os.MkdirAll(filepath.Dir(h.path(path)), 0o755))
 	require.NoError(t, os.WriteFile(h.path(path), []byte(content), 0o600))
+}
+
+// replaceExecutable acts as a foreign installer. It does not take the directory's lock, so the agent would delete a
+// temporary file of install.WriteFile as a leftover.
+func (h *host) replaceExecutable(t testing.TB, name, content string, mode os.FileMode) {
+	require.NoError(t, disk.Replace(h.path("bin", name), ".foreign-*", []byte(content), mode))
 }
 
 func (h *host) putConflist(t testing.TB, content string) {
