@@ -6,8 +6,8 @@
 #	scripts/notes.sh VERSION REPOSITORY_URL REGISTRY
 set -euo pipefail
 cd "$(dirname "$0")/.."
-if [ $# != 3 ]; then
-	echo "usage: scripts/notes.sh VERSION REPOSITORY_URL REGISTRY" >&2
+if [[ $# != 3 || $1 != v* ]]; then
+	echo "usage: scripts/notes.sh VERSION REPOSITORY_URL REGISTRY, with a version such as v0.1.0" >&2
 	exit 1
 fi
 tag=$1
@@ -26,13 +26,13 @@ fi
 cat <<EOF
 ### Install
 
-On a [cluster without a CNI]($tree/docs/run/install.md#requirements), use kubectl:
+On a [cluster without a CNI]($tree/docs/run/install.md#requirements), with Kubernetes 1.30 or newer, use kubectl:
 
 ~~~sh
 kubectl apply -f $files/cnikit.yaml
 ~~~
 
-Or use Helm. The chart is also at \`oci://$registry/charts/cnikit\`.
+Or use Helm. This URL is the manual's \`\$CHART\`; the chart is also at \`oci://$registry/charts/cnikit\`.
 
 ~~~sh
 helm install cnikit $chart -n kube-system
@@ -49,7 +49,7 @@ PATH=\$PWD:\$PATH kubectl cnikit test
 
 ### Upgrade and roll back
 
-Read the changes below first. If you have edited the manifest, [carry your edits over]($tree/docs/run/upgrade.md#with-kubectl).
+Read the changes below first. If you have edited the manifest, download the new one, repeat your edits, and review \`kubectl diff -f\` before you apply it.
 
 ~~~sh
 kubectl -n kube-system apply view-last-applied daemonset/cnikit clusterrole/cnikit -o json >previous.json
@@ -63,7 +63,7 @@ helm upgrade cnikit $chart -n kube-system --reset-then-reuse-values \\
   --set image.repository=$registry/cnikit,image.tag=,image.digest=
 ~~~
 
-To roll back, run one of these:
+To [roll back]($tree/docs/run/upgrade.md#roll-back), run one of these. Give Helm the revision if you have changed values since. An untagged version may [need preparation]($tree/docs/run/upgrade-from-untagged.md#roll-back).
 
 ~~~sh
 kubectl apply -f previous.json
@@ -72,6 +72,16 @@ kubectl apply -f previous.json
 ~~~sh
 helm rollback cnikit -n kube-system
 ~~~
+
+### Other files
+
+Verify downloads with \`sha256sum -c --ignore-missing SHA256SUMS\`.
+
+- \`uninstall.yaml\` [removes the network without Helm]($tree/docs/run/uninstall.md#without-helm).
+- \`cnikit-image-$tag.tar\` is the image as an OCI archive, for nodes without a registry.
+- \`cnikit-plugins-*\` unpacks into \`/opt/cni/bin\`, for use without the agent's image.
+- \`cnisanity-*\` [tests any CNI plugin]($tree/docs/sdk/test-a-plugin.md).
+- \`cnikit-$tag.cdx.json\` is the SBOM.
 
 ### Changes
 EOF

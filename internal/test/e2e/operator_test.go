@@ -49,7 +49,11 @@ func (s *suite) newOperator(t *testing.T, dir string) *operator {
 	file := filepath.Join(o.tools, "kubeconfig")
 	require.NoError(t, os.WriteFile(file,
 		[]byte(strings.ReplaceAll(string(config), api, listener.Addr().String())), 0o600))
-	o.vars = map[string]string{"KUBECONFIG": file, "KUBECACHEDIR": filepath.Join(o.tools, "cache")}
+	o.vars = map[string]string{
+		"KUBECONFIG":   file,
+		"KUBECACHEDIR": filepath.Join(o.tools, "cache"),
+		"CHART":        "examples/bridge-vxlan/deploy/chart",
+	}
 	return o
 }
 

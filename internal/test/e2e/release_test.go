@@ -23,7 +23,7 @@ const candidate = "v0.1.0-soak"
 type installer struct {
 	name                             string
 	install, test, upgrade, rollBack string // from the release notes
-	installEarlier, stopAgents       string
+	installEarlier, uninstall        string
 }
 
 // TestRelease releases the last commit to servers on loopback. It then runs the commands of the release notes in an
@@ -45,7 +45,7 @@ func TestRelease(t *testing.T) {
 	o.dir = t.TempDir()
 	o.vars["PATH"] = o.tools
 
-	for _, with := range installersOf(t, notes) {
+	for _, with := range o.installers(t, notes) {
 		// After a failure, the next scenario would find its remains.
 		require.True(t, t.Run("install with "+with.name, func(t *testing.T) { o.installCandidate(t, with) }))
 		require.True(t, t.Run("upgrade with "+with.name, func(t *testing.T) { o.upgradeToCandidate(t, with) }))
@@ -60,6 +60,7 @@ func (o *operator) serveCandidate(t *testing.T) string {
 	t.Cleanup(server.Close)
 
 	o.vars["CLONE"], o.vars["VERSION"] = clone, candidate
+	o.vars["FILES"] = server.URL + "/releases/download/" + candidate
 	o.shell(t, `git clone -q . "$CLONE"
 		cd "$CLONE"
 		make release
@@ -68,22 +69,29 @@ func (o *operator) serveCandidate(t *testing.T) string {
 	return o.shell(t, `scripts/notes.sh "$VERSION" `+server.URL+` "$REGISTRY"`)
 }
 
-func installersOf(t *testing.T, notes string) []installer {
+func (o *operator) installers(t *testing.T, notes string) []installer {
 	var blocks []string
 	for _, m := range regexp.MustCompile(`(?s)~~~sh\n(.*?)~~~`).FindAllStringSubmatch(notes, -1) {
 		blocks = append(blocks, strings.ReplaceAll(m[1], "amd64", runtime.GOARCH))
 	}
 	require.Len(t, blocks, 7, notes)
 
+	withoutClone := strings.NewReplacer("-k site", "-f cnikit.yaml", "examples/bridge-vxlan/deploy/", "")
+	byManifest := o.blocks["clean nodes by manifest"].text + o.blocks["uninstall by manifest"].text
+	byChart := `helm upgrade --install cnikit "oci://$REGISTRY/charts/cnikit:${VERSION#v}" --plain-http \
+			-n kube-system --reset-then-reuse-values --set uninstall=true
+		kubectl -n kube-system rollout status daemonset cnikit-uninstall
+		` + o.blocks["uninstall"].text
+
 	return []installer{{
 		name: "kubectl", install: blocks[0], test: blocks[2], upgrade: blocks[3], rollBack: blocks[5],
 		installEarlier: `sed "s|localhost/cnikit:dev|$IMAGE|" "$OLD/cnikit.yaml" | kubectl apply -f -`,
-		stopAgents:     strings.Replace(blocks[0], "apply", "delete --cascade=foreground", 1),
+		uninstall:      `curl -fsSL -O "$FILES/cnikit.yaml" -O "$FILES/uninstall.yaml"` + "\n" + withoutClone.Replace(byManifest),
 	}, {
 		name: "helm", install: blocks[1], test: blocks[2], upgrade: blocks[4], rollBack: blocks[6],
 		installEarlier: `helm install cnikit "$OLD/chart" -n kube-system \
 			--set-string "image.repository=${IMAGE%:*},image.tag=${IMAGE##*:}"`,
-		stopAgents: "helm uninstall cnikit -n kube-system --wait",
+		uninstall: byChart,
 	}}
 }
 
@@ -120,15 +128,10 @@ func (o *operator) requireCandidate(t *testing.T, with installer) {
 	require.Contains(t, out, "all probes passed. Not tested: policy.")
 }
 
-// removeCandidate cleans the nodes with the chart from the registry.
+// removeCandidate cleans the nodes as the manual says.
 func (o *operator) removeCandidate(t *testing.T, with installer) {
 	o.awaitNoTestNamespace(t)
 	o.run(t, "drain")
-	o.shell(t, with.stopAgents)
-
-	o.shell(t, `helm install cnikit "oci://$REGISTRY/charts/cnikit" --version "${VERSION#v}" --plain-http \
-			-n kube-system --set uninstall=true
-		kubectl -n kube-system rollout status daemonset cnikit-uninstall --timeout=5m`)
-	o.run(t, "uninstall")
+	o.shell(t, with.uninstall)
 	o.requireRemoved(t)
 }

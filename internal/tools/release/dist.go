@@ -180,7 +180,7 @@ func programsOf(index v1.ImageIndex, arch string) (archive, error) {
 	return programs, err
 }
 
-// addChart adds the chart with the versions and the image of the release, and the manifest of its default values.
+// addChart adds the chart with the versions and the image of the release, and the manifests made from it.
 // It packs the chart itself, because "helm package" would record the files' modification times.
 func (j *job) addChart(ctx context.Context, files map[string][]byte, image builtImage) error {
 	names, err := j.output(ctx, "git", "-C", chartDir, "ls-files", "-z")
@@ -214,16 +214,27 @@ func (j *job) addChart(ctx context.Context, files map[string][]byte, image built
 		return err
 	}
 
+	return j.addManifests(ctx, files, filepath.Join(j.work, name))
+}
+
+// addManifests renders the packed chart for those who install and uninstall with kubectl.
+func (j *job) addManifests(ctx context.Context, files map[string][]byte, chart string) error {
 	helm, err := j.helm(ctx)
 	if err != nil {
 		return err
 	}
-	objects, err := j.output(ctx, helm,
-		"template", "cnikit", filepath.Join(j.work, name), "--namespace", "kube-system", "--no-hooks")
-	files["cnikit.yaml"] = fmt.Appendf(nil,
-		"# cnikit %s: the chart with its default values, for Kubernetes 1.30 or newer.\n%s\n",
-		j.version, objects)
-	return err
+
+	for _, m := range []struct{ file, flag, purpose string }{
+		{"cnikit.yaml", "--no-hooks", "the chart with its default values, for Kubernetes 1.30 or newer"},
+		{"uninstall.yaml", "--set=uninstall=true", "removes the network from drained nodes; see docs/run/uninstall.md"},
+	} {
+		objects, err := j.output(ctx, helm, "template", "cnikit", chart, "--namespace", "kube-system", m.flag)
+		if err != nil {
+			return err
+		}
+		files[m.file] = fmt.Appendf(nil, "# cnikit %s: %s.\n%s\n", j.version, m.purpose, objects)
+	}
+	return nil
 }
 
 // archive is the content of a tar file, by name.

@@ -54,8 +54,9 @@ func TestDist(t *testing.T) {
 			"cnisanity-v0.1.0-linux-amd64.tar.gz", "cnisanity-v0.1.0-linux-arm64.tar.gz",
 			"kubectl-cnikit-v0.1.0-darwin-amd64.tar.gz", "kubectl-cnikit-v0.1.0-darwin-arm64.tar.gz",
 			"kubectl-cnikit-v0.1.0-linux-amd64.tar.gz", "kubectl-cnikit-v0.1.0-linux-arm64.tar.gz",
+			"uninstall.yaml",
 		}, names(t, dist))
-		require.Equal(t, 12, strings.Count(execute(t, dist, "sha256sum", "--check", "SHA256SUMS"), ": OK"))
+		require.Equal(t, 13, strings.Count(execute(t, dist, "sha256sum", "--check", "SHA256SUMS"), ": OK"))
 		require.Empty(t, c.git("status", "--porcelain"))
 		require.Empty(t, names(t, filepath.Join(c.root, ".cache")))
 	})
@@ -103,6 +104,11 @@ func TestDist(t *testing.T) {
 		require.Equal(t, 2, strings.Count(manifest, " image: "))
 		require.Equal(t, 2, strings.Count(manifest, " image: registry.example/team/cnikit:v0.1.0\n"))
 		require.NotContains(t, manifest, "helm.sh/hook")
+
+		uninstall := read(t, dist, "uninstall.yaml")
+		require.Contains(t, uninstall, "\nkind: Job\n")
+		require.Contains(t, uninstall, " image: registry.example/team/cnikit:v0.1.0\n")
+		require.NotContains(t, uninstall, "localhost/cnikit")
 	})
 	t.Run("the SBOM describes the programs", func(t *testing.T) {
 		var bom cdx.BOM

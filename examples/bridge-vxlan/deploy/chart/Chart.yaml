@@ -1,6 +1,7 @@
 apiVersion: v2
 name: cnikit
 description: A pod network of a bridge on each node and VXLAN between the nodes, with NetworkPolicy
+home: https://github.com/cnikit/cnikit
 type: application
 # A release sets both versions. appVersion is the default tag of the image.
 version: 0.0.0-dev
