@@ -177,6 +177,8 @@ func (o *operator) testHelm(t *testing.T) {
 		o.run(t, "options")
 		options, before := o.agents(t, "args"), o.agents(t, "image")
 		require.Contains(t, options, "-keep-source")
+		o.run(t, "helm alone")
+		require.Equal(t, before, o.agents(t, "image"))
 		o.lookAtAgents(t)
 
 		version := o.commit(t)

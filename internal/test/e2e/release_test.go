@@ -61,11 +61,13 @@ func (o *operator) serveCandidate(t *testing.T) string {
 
 	o.vars["CLONE"], o.vars["VERSION"] = clone, candidate
 	o.vars["FILES"] = server.URL + "/releases/download/" + candidate
+	o.vars["CHART"] = o.vars["FILES"] + "/cnikit-" + strings.TrimPrefix(candidate, "v") + ".tgz"
 	o.shell(t, `git clone -q . "$CLONE"
 		cd "$CLONE"
 		make release
 		release push "dist/cnikit-image-$VERSION.tar" "$REGISTRY/cnikit:$VERSION"
-		helm push --plain-http "dist/cnikit-${VERSION#v}.tgz" "oci://$REGISTRY/charts"`)
+		helm push --plain-http "dist/cnikit-${VERSION#v}.tgz" "oci://$REGISTRY/charts"
+		helm show chart --plain-http "oci://$REGISTRY/charts/cnikit" --version "${VERSION#v}"`)
 	return o.shell(t, `scripts/notes.sh "$VERSION" `+server.URL+` "$REGISTRY"`)
 }
 
@@ -78,10 +80,10 @@ func (o *operator) installers(t *testing.T, notes string) []installer {
 
 	withoutClone := strings.NewReplacer("-k site", "-f cnikit.yaml", "examples/bridge-vxlan/deploy/", "")
 	byManifest := o.blocks["clean nodes by manifest"].text + o.blocks["uninstall by manifest"].text
-	byChart := `helm upgrade --install cnikit "oci://$REGISTRY/charts/cnikit:${VERSION#v}" --plain-http \
-			-n kube-system --reset-then-reuse-values --set uninstall=true
-		kubectl -n kube-system rollout status daemonset cnikit-uninstall
-		` + o.blocks["uninstall"].text
+	byChart := "echo 'uninstall: true' >values.yaml\n" +
+		o.blocks["helm alone"].text +
+		"kubectl -n kube-system rollout status daemonset cnikit-uninstall\n" +
+		o.blocks["uninstall"].text
 
 	return []installer{{
 		name: "kubectl", install: blocks[0], test: blocks[2], upgrade: blocks[3], rollBack: blocks[5],
