@@ -56,6 +56,9 @@ func TestConformance(t *testing.T) {
 		r.Cases, r.Outcomes = "policy", s.runPolicyCases(t)
 	case os.Getenv("CNIKIT_SUITE_WIDE") != "":
 		r.Cases, r.Outcomes = "wide", s.runSuite(t, conformance.Wide())
+		terminating := s.runSuite(t, conformance.Terminating())
+		assert.Len(t, terminating, 4)
+		r.Outcomes = append(r.Outcomes, terminating...)
 		s.requireFailure(t)
 	default:
 		r.Outcomes = s.runSuite(t, conformance.Conformance())

@@ -36,9 +36,15 @@ func PolicySample() Cases {
 	return Cases{Focus: `Netpol.*should allow (ingress access from updated pod|egress access on one named port)`}
 }
 
-// Wide returns all network cases except the [Skipped] ones.
+// Terminating returns the cases whose server exits after 100 seconds. They call kubectl up to 15 times meanwhile, which
+// takes too long on a slow machine while other cases start pods.
+func Terminating() Cases {
+	return Cases{Focus: `\[sig-network\] Services should fallback to (local )?terminating endpoints`}
+}
+
+// Wide returns all network cases except the [Skipped] and the [Terminating] ones.
 func Wide() Cases {
-	wide := Cases{Focus: `\[sig-network\]`}
+	wide := Cases{Focus: `\[sig-network\]`, Skip: []string{Terminating().Focus}}
 	for _, s := range Skipped() {
 		wide.Skip = append(wide.Skip, s.Pattern)
 	}
