@@ -113,7 +113,7 @@ func (h *host) flannelPod(t *testing.T, node int) *pod {
 	for _, format := range []string{"10.244.%d.2", "fd00:%d::2"} {
 		ip := netip.MustParseAddr(fmt.Sprintf(format, node))
 		p.ips = append(p.ips, ip)
-		h.put(t, "leases/cnikit/"+ip.String(), "old\r\neth0")
+		h.putLease(t, "cnikit", ip.String(), "old\r\neth0")
 	}
 	h.put(t, "flannel/old", "flannel's")
 	return p

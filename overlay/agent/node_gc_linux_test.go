@@ -97,7 +97,7 @@ func TestGCByTheCacheOfPackageChain(t *testing.T) {
 	long(t)
 	h := gcHost(t, "-gc-grace=0s")
 	h.addPod(t, "live")
-	h.put(t, "leases/cnikit/10.207.13.9", "lost\r\neth0")
+	h.putLease(t, "cnikit", "10.207.13.9", "lost\r\neth0")
 	cache := "-result-cache=" + h.path("cache")
 	h.put(t, "second/attachments/other", "")
 	assert.Contains(t, h.cli(t, exitFailed, "gc", cache+","+h.path("second")), "has several caches")
@@ -133,13 +133,13 @@ func TestGCSparesUnmarkedPods(t *testing.T) {
 	assert.Regexp(t, "kept: other/.* has its interface", h.cli(t, exitFindings, "gc"))
 
 	require.NoError(t, os.RemoveAll(h.path("libcni")))
-	h.put(t, "leases/cnikit/10.207.13.8", "lost\r\neth0")
+	h.putLease(t, "cnikit", "10.207.13.8", "lost\r\neth0")
 	assert.Regexp(t, "kept: lost/.*the port "+port+".*\n.*kept: other/.* has its address.*\n.*GC is not sent",
 		h.cli(t, exitFailed, "gc", "-exclusive"))
 	require.NoError(t, os.Remove(h.path("leases/cnikit/10.207.13.8")))
 	h.put(t, "net.d/20.conf",
 		`{"cniVersion":"1.1.0","name":"lan","type":"macvlan","ipam":{"type":"host-local","dataDir":"`+h.path("leases")+`"}}`)
-	h.put(t, "leases/lan/10.207.15.9", "hidden")
+	h.putLease(t, "lan", "10.207.15.9", "hidden")
 	assert.Regexp(t, "kept: hidden/.*does not list any pod.*\n.*GC is not sent",
 		h.cli(t, exitFailed, "gc", "-exclusive", "-gc-networks=lan"))
 
@@ -152,8 +152,8 @@ func TestGCSparesUnmarkedPods(t *testing.T) {
 func TestGCOfSeveralNetworksByTheResultCache(t *testing.T) {
 	long(t)
 	h := gcHost(t, "-disable-gc", "-gc-grace=0s", "-gc-networks=cnikit,second")
-	h.put(t, "leases/cnikit/10.207.13.9", "lost\r\neth0")
-	h.put(t, "leases/second/10.207.14.9", "lost")
+	h.putLease(t, "cnikit", "10.207.13.9", "lost\r\neth0")
+	h.putLease(t, "second", "10.207.14.9", "lost")
 	h.put(t, "net.d/20.conflist",
 		`{"cniVersion":"1.1.0","name":"second","plugins":[{"type":"cnikit-bridge","bridge":"second0",
 		"ipam":{"type":"cnikit-ipam","subnet":"10.207.14.0/24","dataDir":"`+h.path("leases")+`"}},{"type":"spy"}]}`)
@@ -180,7 +180,7 @@ func TestTheAgentCollectsAndChecks(t *testing.T) {
 	long(t)
 	h := gcHost(t, "-gc-interval=1s", "-check-interval=1s")
 	p := h.libcniPod(t, "cnikit", "live")
-	h.put(t, "leases/cnikit/10.207.13.9", "lost\r\neth0")
+	h.putLease(t, "cnikit", "10.207.13.9", "lost\r\neth0")
 	h.do(t, "touch -d yesterday "+h.path("leases/cnikit/10.207.13.9"))
 	h.serves(t, "/metrics", `cnikit_gc_results_total{result="deleted"} 1`, `cnikit_check_results_total{result="broken"} 0`)
 	assert.Len(t, h.leases(t), 2)
@@ -194,7 +194,7 @@ func TestTheCommandDoesNotNeedTheListOfTheRuntime(t *testing.T) {
 	h := gcHost(t, "-gc-grace=0s", "-conflist-template", "/no-such-template")
 	h.runPod(t, "live")
 	assert.Equal(t, "nothing to do\n", h.cli(t, exitOK, "gc", "-dry-run"))
-	h.put(t, "leases/cnikit/10.207.13.99", "lost\r\neth0")
+	h.putLease(t, "cnikit", "10.207.13.99", "lost\r\neth0")
 	assert.Regexp(t, "^network cnikit: stale: lost/eth0 with 10.207.13.99\n", h.cli(t, exitFindings, "gc", "-dry-run"))
 	assert.Contains(t, h.cli(t, exitFailed, "gc", "-exclusive"), "mount the cache of the runtime")
 	assert.Len(t, h.leases(t), 3)

@@ -20,6 +20,7 @@ import (
 	"github.com/cnikit/cnikit/cni/cnitest"
 	"github.com/cnikit/cnikit/cni/install"
 	"github.com/cnikit/cnikit/internal/disk"
+	"github.com/cnikit/cnikit/internal/flock"
 	"github.com/cnikit/cnikit/internal/test/rig"
 	"github.com/cnikit/cnikit/internal/test/testenv"
 	"github.com/cnikit/cnikit/overlay"
@@ -275,6 +276,18 @@ func readText(t testing.TB, path string) string {
 func (h *host) put(t testing.TB, path, content string) {
 	require.NoError(t, os.MkdirAll(filepath.Dir(h.path(path)), 0o755))
 	require.NoError(t, os.WriteFile(h.path(path), []byte(content), 0o600))
+}
+
+// putLease writes a lease under the lock, as host-local does. Otherwise the agent could index the file while it is
+// still empty, and a DEL would not find its owner for ten seconds.
+func (h *host) putLease(t testing.TB, network, ip, owner string) {
+	dir := filepath.Join("leases", network)
+	h.put(t, filepath.Join(dir, "lock"), "")
+	lock, err := flock.Lock(t.Context(), step, func() (*os.File, error) { return os.Open(h.path(dir, "lock")) })
+	require.NoError(t, err)
+	defer flock.Unlock(lock)
+
+	h.put(t, filepath.Join(dir, ip), owner)
 }
 
 // replaceExecutable acts as a foreign installer. It does not take the directory's lock, so the agent would delete a
