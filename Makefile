@@ -171,6 +171,10 @@ soak-agent soak-oldest-agent:     PACKAGES = ./overlay/agent/...
 soak-rest:                        PACKAGES = $(call except,./...,./cni/... ./overlay/... $(BPF_PACKAGES))
 soak-oldest-rest:                 PACKAGES = $(call except,./...,./cni/... ./overlay/... $(BPF_PACKAGES) $(BUILD_PACKAGES))
 
+# The race detector slows the overlay's random models too much for an hour. CI runs fewer seeds of them with it.
+RACE = -race
+soak-overlay: RACE =
+
 # Tests skip what a kernel is too old for. Before Linux 6.1 that is the whole datapath.
 soak-oldest-%:                                   KERNEL = 5.10
 soak-oldest-datapath soak-bare:                  KERNEL = 6.1
@@ -194,7 +198,7 @@ soak-parts: ## List the parts of soak.
 
 $(filter-out soak-release soak-newest,$(SOAK:%=soak-%)): setup-soak
 $(AREAS:%=soak-%):
-	CNIKIT_SCALE=$(SOAK_SCALE) CGO_ENABLED=1 GORACE=atexit_sleep_ms=0 timeout 1h $(GO) test -race -count=1 -parallel 4 -timeout 1h $(TESTFLAGS) $(PACKAGES)
+	CNIKIT_SCALE=$(SOAK_SCALE) CGO_ENABLED=1 GORACE=atexit_sleep_ms=0 timeout 1h $(GO) test $(RACE) -count=1 -parallel 4 -timeout 1h $(TESTFLAGS) $(PACKAGES)
 soak-arm64: setup-arm64
 $(GUESTS:%=soak-%):
 	CGO_ENABLED=0 $(GO) build -o $(CACHE)/ ./internal/test/guest/kerneltier
