@@ -132,8 +132,18 @@ func stopAtSends() (listener int, err error) {
 		{Code: unix.BPF_RET, K: unix.SECCOMP_RET_USER_NOTIF},
 	}
 	program := unix.SockFprog{Len: uint16(len(filter)), Filter: &filter[0]}
-	// a signal does not repeat a notification
-	const flags = unix.SECCOMP_FILTER_FLAG_NEW_LISTENER | unix.SECCOMP_FILTER_FLAG_WAIT_KILLABLE_RECV
+
+	// A signal must not repeat a notification. Old kernels lack the flag for that, so block the signals that occur here.
+	flags := uintptr(unix.SECCOMP_FILTER_FLAG_NEW_LISTENER | unix.SECCOMP_FILTER_FLAG_WAIT_KILLABLE_RECV)
+	if testenv.Before(5, 19) {
+		flags = unix.SECCOMP_FILTER_FLAG_NEW_LISTENER
+		var signals unix.Sigset_t
+		signals.Val[0] = 1<<(unix.SIGURG-1) | 1<<(unix.SIGCHLD-1)
+		if err := unix.PthreadSigmask(unix.SIG_BLOCK, &signals, nil); err != nil {
+			return 0, err
+		}
+	}
+
 	fd, _, errno := unix.Syscall(unix.SYS_SECCOMP, unix.SECCOMP_SET_MODE_FILTER, flags, uintptr(unsafe.Pointer(&program)))
 	if errno != 0 {
 		return 0, errno
