@@ -171,10 +171,8 @@ func (g generated) testKubectl(t *testing.T) {
 
 // testCutOff drops the packets of other nodes' pods, as a cloud does. No agent can see that.
 func (g generated) testCutOff(t *testing.T) {
-	shellOn(t, g.nodes[1], `nft 'add table inet cloud
-		add chain inet cloud in { type filter hook prerouting priority -400; }
-		add rule inet cloud in iifname eth0 meta l4proto tcp fib daddr type unicast drop'`)
-	defer shellOn(t, g.nodes[1], "nft delete table inet cloud")
+	undo := dropBefore(t, g.nodes[1], "ip daddr 10.244.0.0/16 meta l4proto tcp")
+	defer undo()
 
 	out, err := g.execute(t, "make deploy")
 	require.Error(t, err, out)
