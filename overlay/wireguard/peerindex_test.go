@@ -116,6 +116,7 @@ func TestChangesEqualWholeTopologies(t *testing.T) {
 			}
 		}
 		whole := indexOf(t, self, slices.Collect(maps.Values(nodes))...)
+		whole.pods.Change(overlay.Change{}) // allocates its maps, which are nil without any peer
 		require.Equal(t, whole.peers, table)
 		require.Equal(t, whole.problems, r.problems)
 		require.Equal(t, whole.pods, r.pods)
