@@ -11,6 +11,7 @@ import (
 	"os"
 	"os/exec"
 	"path/filepath"
+	"regexp"
 	"runtime"
 	"strconv"
 	"strings"
@@ -44,7 +45,12 @@ func (m *machine) run(ctx context.Context, initProgram string) (*Result, error) 
 	timeout := cmp.Or(m.options.Timeout, 8*time.Minute)
 	ctx, cancel := context.WithTimeoutCause(ctx, timeout, fmt.Errorf("did not end within %v", timeout))
 	defer cancel()
+
 	err := m.emulate(ctx)
+	if err != nil && m.crashedWhileBooting() {
+		err = m.emulate(ctx)
+	}
+
 	console, consoleErr := os.ReadFile(m.path(consoleFile))
 	output, outputErr := os.ReadFile(m.path(outputFile))
 	report, reportErr := os.ReadFile(m.path(reportFile))
@@ -59,6 +65,14 @@ func (m *machine) run(ctx context.Context, initProgram string) (*Result, error) 
 }
 
 func (m *machine) path(name string) string { return filepath.Join(m.dir, name) }
+
+// crashedWhileBooting reports whether the kernel had an oops before init loaded a module or the program wrote anything.
+// That rarely happens in the emulator on a busy machine, and says nothing about the program.
+func (m *machine) crashedWhileBooting() bool {
+	console, _ := os.ReadFile(m.path(consoleFile)) // run reports errors
+	output, _ := os.ReadFile(m.path(outputFile))
+	return len(output) == 0 && regexp.MustCompile(`Modules linked in:\r?\n`).Match(console)
+}
 
 // emulate runs qemu until the machine has reported completely.
 func (m *machine) emulate(ctx context.Context) error {
