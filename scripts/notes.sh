@@ -81,7 +81,7 @@ Verify downloads with \`sha256sum -c --ignore-missing SHA256SUMS\`.
 - \`cnikit-image-$tag.tar\` is the image as an OCI archive, for nodes without a registry.
 - \`cnikit-plugins-*\` unpacks into \`/opt/cni/bin\`, for use without the agent's image.
 - \`cnisanity-*\` [tests any CNI plugin]($tree/docs/sdk/test-a-plugin.md).
-- \`cnikit-$tag.cdx.json\` is the SBOM.
+- \`cnikit-$tag.cdx.json\` is the SBOM. The image and the programs' archives contain \`THIRD_PARTY_LICENSES\`.
 
 ### Changes
 EOF

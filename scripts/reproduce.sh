@@ -42,5 +42,6 @@ for program in bin/cnisanity bin/cnikit-{bridge,ipam,loopback,portmap,ptp}; do
 done
 go version -m bin/cnikit-agent bin/kubectl-cnikit | awk '$1 == "dep" { print $2, $3 }' | while read -r module; do
 	grep -qF "$module" ../internal/tools/release/pins/go.mod || { echo "a program has $module, which is not pinned" && exit 1; }
+	grep -qF "==> ${module% *}/" bin/THIRD_PARTY_LICENSES || { echo "the license of $module is missing" && exit 1; }
 done
 echo "both runs gave the same files"

@@ -73,7 +73,11 @@ func newClone(t *testing.T) clone {
 	c.write(strings.TrimPrefix(kubectlPackage, module)+"/main.go", kubectlPlugin)
 	c.write("examples/bridge-vxlan/plugins/plugins.go", plugins)
 	c.write("dependency/go.mod", "module example.com/dependency\n")
-	c.write("dependency/doc.go", "package dependency\n")
+	c.write("dependency/doc.go", "package dependency\nimport _ \"example.com/dependency/forked\"\n")
+	c.write("dependency/forked/license.go", "package forked\n")
+	for _, name := range []string{"LICENSE.md", "NOTICE", "forked/COPYING", "unused/LICENSE"} {
+		c.write("dependency/"+name, "text of "+name+"\n")
+	}
 	c.write("go.mod", "module "+module+"\ngo 1.25.0\nrequire example.com/dependency v1.0.0\n"+
 		"replace example.com/dependency => ./dependency\n")
 	c.write(pinsDir+"/go.sum", "")

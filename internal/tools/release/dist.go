@@ -86,6 +86,17 @@ func (j *job) tools() (all []executable) {
 	return all
 }
 
+// executables lists the tools and the programs of the image.
+func (j *job) executables() []executable {
+	all := j.tools()
+	for arch := range strings.SplitSeq(j.arch, ",") {
+		for _, p := range []string{agentPackage, pluginPackage} {
+			all = append(all, executable{p, platform{"linux", arch}, j.bin(arch)})
+		}
+	}
+	return all
+}
+
 // replaceDist replaces the dist directory. It stages the files first, so that a failed write keeps the old ones.
 func (j *job) replaceDist(files map[string][]byte) error {
 	dir := filepath.Join(j.work, "dist")
@@ -111,8 +122,14 @@ func (j *job) addArchives(ctx context.Context, files map[string][]byte, image bu
 	if err != nil {
 		return err
 	}
-	add := func(name string, p platform, a archive) (err error) {
+	add := func(name string, p platform, a archive) error {
+		others, err := os.ReadFile(filepath.Join(j.bin(p.arch), licensesFile))
+		if err != nil {
+			return err
+		}
+
 		a["LICENSE"] = member{content: license}
+		a[licensesFile] = member{content: others}
 		files[fmt.Sprintf("%s-%s-%s-%s.tar.gz", name, j.version, p.os, p.arch)], err = a.pack()
 		return err
 	}

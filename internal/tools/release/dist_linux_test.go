@@ -16,6 +16,7 @@ import (
 	"time"
 
 	cdx "github.com/CycloneDX/cyclonedx-go"
+	v1 "github.com/google/go-containerregistry/pkg/v1"
 	"github.com/stretchr/testify/require"
 )
 
@@ -63,8 +64,8 @@ func TestDist(t *testing.T) {
 	t.Run("programs have the version, the architecture and the pins", func(t *testing.T) {
 		for arch, machine := range map[string]elf.Machine{"amd64": elf.EM_X86_64, "arm64": elf.EM_AARCH64} {
 			dir := extract(t, dist, arch)
-			require.Equal(t, []string{"LICENSE", "cnikit-bridge", "cnikit-ptp", "cnisanity"}, names(t, dir))
-			for _, name := range names(t, dir)[1:] {
+			require.Equal(t, []string{"LICENSE", licensesFile, "cnikit-bridge", "cnikit-ptp", "cnisanity"}, names(t, dir))
+			for _, name := range names(t, dir)[2:] {
 				file := filepath.Join(dir, name)
 				f, err := elf.Open(file)
 				require.NoError(t, err)
@@ -83,7 +84,7 @@ func TestDist(t *testing.T) {
 		for _, p := range []platform{{"linux", "amd64"}, {"linux", "arm64"}, {"darwin", "amd64"}, {"darwin", "arm64"}} {
 			dir := t.TempDir()
 			execute(t, dir, "tar", "-xzf", filepath.Join(dist, "kubectl-cnikit-v0.1.0-"+p.os+"-"+p.arch+".tar.gz"))
-			require.Equal(t, []string{"LICENSE", "kubectl-cnikit"}, names(t, dir))
+			require.Equal(t, []string{"LICENSE", licensesFile, "kubectl-cnikit"}, names(t, dir))
 			execute(t, dir, "test", "-x", "kubectl-cnikit")
 			info, err := buildinfo.ReadFile(filepath.Join(dir, "kubectl-cnikit"))
 			require.NoError(t, err)
@@ -91,6 +92,19 @@ func TestDist(t *testing.T) {
 			require.Equal(t, "v1.2.0", info.Deps[0].Version)
 			require.Subset(t, info.Settings, []debug.BuildSetting{{Key: "GOOS", Value: p.os}, {Key: "GOARCH", Value: p.arch}})
 		}
+	})
+	t.Run("archives and image have the licenses of linked packages", func(t *testing.T) {
+		want := licensesIntro +
+			"\n==> example.com/dependency/LICENSE.md <==\n\ntext of LICENSE.md\n" +
+			"\n==> example.com/dependency/NOTICE <==\n\ntext of NOTICE\n" +
+			"\n==> example.com/dependency/forked/COPYING <==\n\ntext of forked/COPYING\n"
+		require.Equal(t, want, read(t, extract(t, dist, "arm64"), licensesFile))
+
+		image, _, err := openImage(filepath.Join(dist, "cnikit-image-v0.1.0.tar"), t.TempDir())
+		require.NoError(t, err)
+		files, err := programsOf(image.(v1.ImageIndex), "amd64")
+		require.NoError(t, err)
+		require.Equal(t, member{content: []byte(want)}, files[licensesFile])
 	})
 	t.Run("chart and manifest name the image", func(t *testing.T) {
 		helm := execute(t, c.root, "scripts/helm.sh")
@@ -175,6 +189,10 @@ func TestDistRefuses(t *testing.T) {
 	} {
 		refused(fmt.Sprintf("REGISTRY=%q", registry), "-version=v0.1.0", "-registry", registry)
 	}
+
+	c.git("rm", "dependency/LICENSE.md", "dependency/NOTICE")
+	c.commit()
+	refused("module example.com/dependency: has no license file", "-version=v0.1.0")
 
 	c.git("tag", "--annotate", "--message=first", "v0.1.0")
 	c.write("new.go", "")

@@ -35,6 +35,13 @@ type platform struct{ os, arch string }
 
 func (p platform) String() string { return p.os + "/" + p.arch }
 
+// environ returns the go command's environment. It overrides the user's settings that would change a build.
+func (p platform) environ(toolchain string) []string {
+	return append(os.Environ(), "GOTOOLCHAIN="+toolchain, "GOFLAGS=-trimpath -buildvcs=false -mod=readonly",
+		"GOOS="+p.os, "GOARCH="+p.arch, "GOAMD64=v1", "GOARM64=v8.0", "CGO_ENABLED=0",
+		"GOWORK=off", "GOEXPERIMENT=", "GOFIPS140=off")
+}
+
 // builtImage is an image in a file.
 type builtImage struct{ file, repository, tag string }
 
@@ -106,6 +113,12 @@ func (j *job) buildImage(ctx context.Context) (builtImage, error) {
 			}
 		}
 		env = append(env, "GOTOOLCHAIN="+toolchain) // the output of gzip depends on the version
+
+		if j.version != "" {
+			if err := j.writeLicenses(ctx); err != nil {
+				return builtImage{}, err
+			}
+		}
 	}
 
 	if image.tag == "" {
@@ -197,8 +210,8 @@ func (j *job) bin(arch string) string {
 	return filepath.Join(dir, arch)
 }
 
-// compile builds packages into dir with the pinned Go and the pinned dependencies. It overrides the user's settings
-// that would change the result, and returns the name of the Go toolchain.
+// compile builds packages into dir with the pinned Go and the pinned dependencies. It returns the name of the Go
+// toolchain.
 func (j *job) compile(ctx context.Context, p platform, dir string, packages ...string) (string, error) {
 	stamp := j.versionStamp(ctx)
 	modFile, toolchain, err := j.writeModule(stamp)
@@ -214,9 +227,7 @@ func (j *job) compile(ctx context.Context, p platform, dir string, packages ...s
 
 	args := []string{"build", "-C", pinsDir, "-modfile", modFile, "-ldflags=-s -w", "-o", dir + "/"}
 	cmd := j.command(ctx, "go", append(args, packages...)...)
-	cmd.Env = append(os.Environ(), "GOTOOLCHAIN="+toolchain, "GOFLAGS=-trimpath -buildvcs=false -mod=readonly",
-		"GOOS="+p.os, "GOARCH="+p.arch, "GOAMD64=v1", "GOARM64=v8.0", "CGO_ENABLED=0",
-		"GOWORK=off", "GOEXPERIMENT=", "GOFIPS140=off")
+	cmd.Env = p.environ(toolchain)
 	if err := cmd.Run(); err != nil {
 		return "", fmt.Errorf("build for %s: %w; if the messages above ask for an update of go.mod, run \"make tidy\"",
 			p, err)

@@ -22,17 +22,10 @@ func (j *job) sbom() ([]byte, error) {
 	release.Licenses = &cdx.Licenses{{License: &cdx.License{ID: "Apache-2.0"}}}
 	release.Pedigree = &cdx.Pedigree{Commits: &[]cdx.Commit{{UID: j.commit}}}
 
-	executables := j.tools()
-	for arch := range strings.SplitSeq(j.arch, ",") {
-		for _, p := range []string{agentPackage, pluginPackage} {
-			executables = append(executables, executable{p, platform{"linux", arch}, j.bin(arch)})
-		}
-	}
-
 	components := map[string]cdx.Component{}
 	var programs []string
 	var graph []cdx.Dependency
-	for _, e := range executables {
+	for _, e := range j.executables() {
 		program, libraries, err := describeProgram(e)
 		if err != nil {
 			return nil, err

@@ -5,8 +5,8 @@
 //	go run ./examples/bridge-vxlan/deploy/mkimage -o cnikit.tar
 //
 // The same sources and the same Go version give the same bytes, unless -newest finds newer
-// dependencies. With -bin it uses programs that are already built. "make image" builds them with the pinned
-// dependencies of a release, and then runs mkimage.
+// dependencies. With -bin it uses programs that are already built, and adds a file THIRD_PARTY_LICENSES
+// that is beside them. "make image" builds them with the pinned dependencies of a release, and then runs mkimage.
 package main
 
 import (
@@ -17,6 +17,7 @@ import (
 	"flag"
 	"fmt"
 	"io"
+	"io/fs"
 	"os"
 	"os/signal"
 	"path"
@@ -33,6 +34,9 @@ import (
 //
 //go:embed LICENSE
 var license string
+
+// otherLicenses is the optional file with the licenses of the programs' dependencies.
+const otherLicenses = "THIRD_PARTY_LICENSES"
 
 func main() {
 	ctx, stop := signal.NotifyContext(context.Background(), os.Interrupt, syscall.SIGTERM)
@@ -138,7 +142,7 @@ func parse(args []string, help io.Writer) (options, error) {
 	return o, nil
 }
 
-// imageOf lays out the image for one architecture: the programs in o.bin, their symlinks and the license.
+// imageOf lays out the image for one architecture: the programs in o.bin, their symlinks and the licenses.
 func imageOf(o options) image.Image {
 	i := image.Image{
 		Ref: o.ref, Architecture: o.arch, Compress: true,
@@ -158,6 +162,11 @@ func imageOf(o options) image.Image {
 	}
 	for _, name := range programs() {
 		i.Files = append(i.Files, image.File{Path: imageDir + name, From: filepath.Join(o.bin, name)})
+	}
+
+	others := filepath.Join(o.bin, otherLicenses)
+	if _, err := os.Stat(others); !errors.Is(err, fs.ErrNotExist) {
+		i.Files = append(i.Files, image.File{Path: "/licenses/" + otherLicenses, Mode: 0o644, From: others})
 	}
 	return i
 }
