@@ -195,13 +195,17 @@ func (a *api) remoteCommand(ctx context.Context, exec *url.URL, stdout, stderr i
 		return err
 	}
 
-	either, err := remotecommand.NewFallbackExecutor(websocket, spdy, func(err error) bool {
-		return httpstream.IsUpgradeFailure(err) || httpstream.IsHTTPSProxyError(err)
-	})
+	either, err := remotecommand.NewFallbackExecutor(websocket, spdy, webSocketRefused)
 	if err != nil {
 		return err
 	}
 	return either.StreamWithContext(ctx, remotecommand.StreamOptions{Stdout: stdout, Stderr: stderr})
+}
+
+// webSocketRefused matches client-go's message, because the error's type depends on the version: the one that releases
+// pin has moved it to k8s.io/streaming, and httpstream.IsUpgradeFailure no longer recognizes it.
+func webSocketRefused(err error) bool {
+	return strings.Contains(err.Error(), "unable to upgrade streaming request") || httpstream.IsHTTPSProxyError(err)
 }
 
 // each calls visit concurrently for the items, and starts no call after ctx has ended.
