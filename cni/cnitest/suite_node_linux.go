@@ -60,8 +60,12 @@ func mountReadOnly(dirs []string) error {
 		if err := unix.Mount(dir, dir, "", unix.MS_BIND|unix.MS_REC, ""); err != nil {
 			return fmt.Errorf("bind mount %s: %w", dir, err)
 		}
-		if err := unix.MountSetattr(unix.AT_FDCWD, dir, unix.AT_RECURSIVE,
-			&unix.MountAttr{Attr_set: unix.MOUNT_ATTR_RDONLY}); err != nil {
+
+		err := unix.MountSetattr(unix.AT_FDCWD, dir, unix.AT_RECURSIVE, &unix.MountAttr{Attr_set: unix.MOUNT_ATTR_RDONLY})
+		if errors.Is(err, unix.ENOSYS) { // before Linux 5.12
+			err = netns.RemountReadOnly(dir)
+		}
+		if err != nil {
 			return fmt.Errorf("make %s read-only: %w", dir, err)
 		}
 	}

@@ -56,3 +56,19 @@ func (m *Mounts) Do(fn func() error) error {
 
 // Close closes the handle. The namespace ends with its last process.
 func (m *Mounts) Close() { _ = m.file.Close() }
+
+// RemountReadOnly makes a bind mount read-only, but not its submounts. Unlike mount_setattr(2), it works before
+// Linux 5.12.
+func RemountReadOnly(path string) error {
+	var old unix.Statfs_t
+	if err := unix.Statfs(path, &old); err != nil {
+		return &os.PathError{Op: "statfs", Path: path, Err: err}
+	}
+
+	// A user namespace must not drop the other restrictions of a mount.
+	restrictions := uintptr(old.Flags) & (unix.MS_NOSUID | unix.MS_NODEV | unix.MS_NOEXEC)
+	if err := unix.Mount("", path, "", unix.MS_REMOUNT|unix.MS_BIND|unix.MS_RDONLY|restrictions, ""); err != nil {
+		return &os.PathError{Op: "remount", Path: path, Err: err}
+	}
+	return nil
+}

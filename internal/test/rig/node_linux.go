@@ -128,20 +128,7 @@ func keep(path, at string, writable bool) error {
 	if err := bind(path, at); err != nil || writable {
 		return err
 	}
-	return makeReadOnly(at)
-}
-
-func makeReadOnly(at string) error {
-	// A user namespace must not drop the other restrictions of a mount, and mount_setattr(2) needs Linux 5.12.
-	var old unix.Statfs_t
-	if err := unix.Statfs(at, &old); err != nil {
-		return err
-	}
-	restrictions := uintptr(old.Flags) & (unix.MS_NOSUID | unix.MS_NODEV | unix.MS_NOEXEC)
-	if err := unix.Mount("", at, "", unix.MS_REMOUNT|unix.MS_BIND|unix.MS_RDONLY|restrictions, ""); err != nil {
-		return fmt.Errorf("make %s read-only: %w", at, err)
-	}
-	return nil
+	return netns.RemountReadOnly(at)
 }
 
 func bind(from, to string) error {
@@ -201,7 +188,7 @@ func (c Container) mount() error {
 	}
 
 	if c.ReadOnly {
-		return makeReadOnly(c.Root)
+		return netns.RemountReadOnly(c.Root)
 	}
 	return nil
 }
