@@ -60,6 +60,7 @@ func TestStateSees(t *testing.T) {
 	run(t, n, "ip", "link", "add", "vx0", "type", "vxlan", "id", "7", "dstport", "4789", "local", "10.0.0.1", "dev", "d0")
 	run(t, n, "ip", "link", "set", "vx0", "address", "02:00:00:00:00:02", "addrgenmode", "none", "up")
 
+	// The bridge has no ports, and loses its carrier within a second. Entries that would vanish then are on vx0.
 	for _, c := range []struct{ name, leave, undo, want string }{
 		{
 			"link", "ip link add d1 type bridge", "ip link del d1",
@@ -108,8 +109,8 @@ func TestStateSees(t *testing.T) {
 			`^\+ neighbour fd00::7 dev d0 mac 02:00:00:00:00:07$`,
 		},
 		{
-			"neighbour/noarp", "ip neigh add 10.0.0.7 lladdr 02:00:00:00:00:07 dev d0 nud noarp", "ip neigh del 10.0.0.7 dev d0",
-			`^\+ neighbour 10.0.0.7 dev d0 mac 02:00:00:00:00:07 noarp$`,
+			"neighbour/noarp", "ip neigh add 10.0.0.7 lladdr 02:00:00:00:00:07 dev vx0 nud noarp",
+			"ip neigh del 10.0.0.7 dev vx0", `^\+ neighbour 10.0.0.7 dev vx0 mac 02:00:00:00:00:07 noarp$`,
 		},
 		{
 			"fdb", "bridge fdb add 02:00:00:00:00:07 dev vx0 dst 10.0.0.7",
@@ -127,7 +128,7 @@ func TestStateSees(t *testing.T) {
 			"next hop", "ip nexthop add id 7 via 10.0.0.2 dev vx0 onlink", "ip nexthop del id 7",
 			`^\+ nexthop 7 via 10.0.0.2 dev vx0$`,
 		},
-		{"proxy", "ip neigh add proxy fd00::7 dev d0", "ip neigh del proxy fd00::7 dev d0", `^\+ proxy fd00::7 dev d0$`},
+		{"proxy", "ip neigh add proxy fd00::7 dev vx0", "ip neigh del proxy fd00::7 dev vx0", `^\+ proxy fd00::7 dev vx0$`},
 		{
 			"qdisc", "tc qdisc add dev d0 root tbf rate 40gbit burst 1m limit 1m", "tc qdisc del dev d0 root",
 			`^\+ qdisc tbf auto: dev d0 parent root rate 40000000000bit$`,
