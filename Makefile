@@ -196,7 +196,7 @@ soak: $(SOAK:%=soak-%) ## Run every test at full size (SOAK_SCALE=20); make soak
 soak-parts: ## List the parts of soak.
 	@echo $(SOAK)
 
-$(filter-out soak-release soak-newest,$(SOAK:%=soak-%)): setup-soak
+$(filter-out soak-release,$(SOAK:%=soak-%)): setup-soak
 $(AREAS:%=soak-%):
 	CNIKIT_SCALE=$(SOAK_SCALE) CGO_ENABLED=1 GORACE=atexit_sleep_ms=0 timeout 1h $(GO) test $(RACE) -count=1 -parallel 4 -timeout 1h $(TESTFLAGS) $(PACKAGES)
 soak-arm64: setup-arm64
