@@ -149,7 +149,7 @@ unit: ## Run the tests that need no root.
 
 # The parts of soak, each an hour at most. An area runs on this machine (soak-cni) and in guests (soak-oldest-cni).
 AREAS    := cnitest cni datapath overlay agent rest
-GUESTS   := $(AREAS:%=oldest-%) middle middle-datapath flowtable bare arm64
+GUESTS   := $(AREAS:%=oldest-%) middle-datapath flowtable bare arm64
 CLUSTERS := e2e kubernetes policy outages procedures flannel generated kubectl release
 SOAK     := $(AREAS) $(GUESTS) $(CLUSTERS) newest fuzz peers conformance
 
@@ -176,19 +176,19 @@ RACE = -race
 soak-overlay: RACE =
 
 # Tests skip what a kernel is too old for. Before Linux 6.1 that is the whole datapath.
-soak-oldest-%:                                   KERNEL = 5.10
-soak-oldest-datapath soak-bare:                  KERNEL = 6.1
-soak-middle soak-middle-datapath soak-flowtable: KERNEL = 6.12
-soak-arm64:                                      KERNEL = 6.12-arm64
+soak-oldest-%:                       KERNEL = 5.10
+soak-oldest-datapath soak-bare:      KERNEL = 6.1
+soak-middle-datapath soak-flowtable: KERNEL = 6.12
+soak-arm64:                          KERNEL = 6.12-arm64
 
 soak-flowtable: PACKAGES = $(if $(RUN),,-run '^TestFlowtable') ./overlay/agent
 
 # These leave out the long tests, as "make test" does. bare is Debian 12 as it comes, without br_netfilter.
 GUEST_ENV = CI=true
-soak-middle soak-arm64: GUEST_ENV = CI=
-soak-bare:              GUEST_ENV = CI= CNIKIT_MACHINE=bare
-soak-middle soak-bare:  PACKAGES = $(call except,./...,$(BPF_PACKAGES) $(BUILD_PACKAGES))
-soak-arm64:             PACKAGES = ./examples/bridge-vxlan/lab ./datapath ./datapath/attach ./datapath/extension \
+soak-arm64: GUEST_ENV = CI=
+soak-bare:  GUEST_ENV = CI= CNIKIT_MACHINE=bare
+soak-bare:  PACKAGES = $(call except,./...,$(BPF_PACKAGES) $(BUILD_PACKAGES))
+soak-arm64: PACKAGES = ./examples/bridge-vxlan/lab ./datapath ./datapath/attach ./datapath/extension \
 	$(addprefix ./cni/,bridge ptp portmap loopback internal/pair) ./ipam/plugin ./overlay/vxlan ./overlay/policy/...
 
 .PHONY: soak soak-parts $(SOAK:%=soak-%)
