@@ -5,11 +5,14 @@ set -euo pipefail
 cd "$(dirname "$0")/.."
 copy=$(mktemp -d)
 trap 'rm -rf "$copy"' EXIT
+git clone --quiet --no-checkout . "$copy" # the long tests build earlier releases
 git ls-files -z | tar -c --null -T - | tar -x -C "$copy"
 cd "$copy"
 export GOTOOLCHAIN=auto CGO_ENABLED=0 # the newest may need a newer Go
 # Indirect dependencies follow as needed: on their own they may be ahead of any released Go.
 go list -m -f '{{if not (or .Main .Indirect)}}{{.Path}}@latest{{end}}' all | xargs scripts/retry.sh go get
+# Tests build cnitool, whose newer versions have dependencies of their own.
+go mod edit -tool github.com/containernetworking/cni/cnitool
 # Tests also use these two modules, which require the SDK.
 scripts/retry.sh make tidy NESTED="internal/test/interop/go.mod internal/tools/release/pins/go.mod"
 GOGC=400 go vet ./...
