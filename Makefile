@@ -149,7 +149,7 @@ unit: ## Run the tests that need no root.
 
 # The parts of soak, each an hour at most. An area runs on this machine (soak-cni) and in guests (soak-oldest-cni).
 AREAS    := cnitest cni datapath overlay agent rest
-GUESTS   := $(AREAS:%=oldest-%) middle-datapath flowtable bare arm64
+GUESTS   := $(addprefix oldest-,$(AREAS:agent=agent-1 agent-2)) middle-datapath flowtable bare arm64
 CLUSTERS := e2e kubernetes policy outages procedures flannel generated kubectl release
 SOAK     := $(AREAS) $(GUESTS) $(CLUSTERS) newest fuzz peers conformance
 
@@ -167,9 +167,15 @@ soak-cni soak-oldest-cni:         PACKAGES = $(call except,./cni/...,./cni/cnite
 soak-datapath:                    PACKAGES = $(BPF_PACKAGES)
 soak-%-datapath:                  PACKAGES = $(BPF_PACKAGES)
 soak-overlay soak-oldest-overlay: PACKAGES = $(call except,./overlay/...,./overlay/agent/...)
-soak-agent soak-oldest-agent:     PACKAGES = ./overlay/agent/...
+soak-agent:                       PACKAGES = ./overlay/agent/...
+soak-oldest-agent-%:              PACKAGES = ./overlay/agent/...
 soak-rest:                        PACKAGES = $(call except,./...,./cni/... ./overlay/... $(BPF_PACKAGES))
 soak-oldest-rest:                 PACKAGES = $(call except,./...,./cni/... ./overlay/... $(BPF_PACKAGES) $(BUILD_PACKAGES))
+
+# The agent's tests take more than an hour in guests, so two parts divide them by name.
+SKIP = $(BUILD_TESTS)
+soak-oldest-agent-1: SKIP = $(BUILD_TESTS)|^Test[^A-D]
+soak-oldest-agent-2: SKIP = $(BUILD_TESTS)|^Test[A-D]
 
 # The race detector slows the overlay's random models too much for an hour. CI runs fewer seeds of them with it.
 RACE = -race
@@ -203,7 +209,7 @@ soak-arm64: setup-arm64
 $(GUESTS:%=soak-%):
 	CGO_ENABLED=0 $(GO) build -o $(CACHE)/ ./internal/test/guest/kerneltier
 	$(GUEST_ENV) CNIKIT_KERNEL=$(KERNEL) CGO_ENABLED=0 timeout 1h $(GO) test -v -vet=off -exec $(CURDIR)/$(CACHE)/kerneltier \
-		-p 2 -parallel 4 -timeout 1h -skip '$(BUILD_TESTS)' $(TESTFLAGS) $(PACKAGES)
+		-p 2 -parallel 4 -timeout 1h -skip '$(SKIP)' $(TESTFLAGS) $(PACKAGES)
 soak-newest:
 	scripts/newest.sh
 soak-e2e: components # soak-outages and soak-policy run the rest of "make e2e" at full size

@@ -43,7 +43,7 @@ const (
 
 	skipsFile = "skips" // among the files that the guest returns
 
-	testsPerGuest = 150 // a guest uses one core, on which more tests can take over an hour
+	testsPerGuest = 80 // a guest uses one core, on which more tests can take over an hour
 )
 
 //go:embed machine.sh
