@@ -194,6 +194,27 @@ func TestConcurrentUse(t *testing.T) {
 	assert.Equal(t, []string{fmt.Sprint(6*rounds, "-active"), "links"}, files(t, w.Root+"/a"))
 }
 
+// An unused generation whose directory someone has removed must not block all later changes.
+func TestRemovedGenerationsAreRetired(t *testing.T) {
+	t.Parallel()
+	w := newWire(t, clsact)
+	a, plan, points := w.open(t, "a"), guarded(t, clsact), w.points(clsact)
+	must(a.Apply(plan, points))(t)
+
+	require.NoError(t, must(a.Load(plan, attach.LoadOptions{}))(t).Activate(points))
+	require.NoError(t, os.RemoveAll(w.Root+"/a/1-replaced"))
+	require.NoError(t, attach.Retire(a))
+
+	loaded := must(a.Load(plan, attach.LoadOptions{}))(t)
+	require.NoError(t, os.RemoveAll(w.Root+"/a/3-loaded"))
+	require.NoError(t, loaded.Discard())
+
+	require.NoError(t, must(a.Load(plan, attach.LoadOptions{}))(t).Activate(points))
+	require.NoError(t, os.RemoveAll(w.Root+"/a/2-replaced"))
+	requireRuns(t, a, must(a.Apply(plan, points))(t), points)
+	assert.Equal(t, []string{"5-active", "links"}, files(t, w.Root+"/a"))
+}
+
 func TestCloseLeavesNothing(t *testing.T) {
 	needTCX(t)
 	w := newWire(t)

@@ -79,9 +79,15 @@ func (g *Generation) setState(state State) error {
 	if g == nil || g.state == state {
 		return nil
 	}
-	if err := os.Rename(g.path(), g.dirIn(state)); err != nil {
+
+	err := os.Rename(g.path(), g.dirIn(state))
+	if state == Retired && (g.state == Loaded || g.state == Replaced) {
+		err = except(err, fs.ErrNotExist) // someone has removed the pins, which were about to go anyway
+	}
+	if err != nil {
 		return err
 	}
+
 	g.state = state
 	return nil
 }
