@@ -98,6 +98,9 @@ func pinned[T any](pins *runtime.Pinner, value *T) uint64 {
 
 func bpf[T any](command uintptr, attr *T) (result int, ok bool) {
 	r, _, errno := unix.Syscall(unix.SYS_BPF, command, uintptr(unsafe.Pointer(attr)), unsafe.Sizeof(*attr))
+	if errno == unix.EAGAIN && command == unix.BPF_PROG_LOAD { // a signal interrupted the verifier
+		return bpf(command, attr)
+	}
 	return int(r), errno == 0
 }
 

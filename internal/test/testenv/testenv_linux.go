@@ -113,6 +113,9 @@ func loadProgram(first string) error {
 		uint64(uintptr(unsafe.Pointer(&code[0]))), uint64(uintptr(unsafe.Pointer(&license[0]))),
 	}
 	fd, _, errno := unix.Syscall(unix.SYS_BPF, unix.BPF_PROG_LOAD, uintptr(unsafe.Pointer(&attr)), unsafe.Sizeof(attr))
+	if errno == unix.EAGAIN { // a signal interrupted the verifier
+		return loadProgram(first)
+	}
 	if errno != 0 {
 		return fmt.Errorf("load program: %w", errno)
 	}

@@ -70,6 +70,9 @@ func loadProgram(kind uint32) (int, error) {
 
 func bpf[T any](command uintptr, attr *T) (int, error) {
 	r, _, errno := unix.Syscall(unix.SYS_BPF, command, uintptr(unsafe.Pointer(attr)), unsafe.Sizeof(*attr))
+	if errno == unix.EAGAIN && command == unix.BPF_PROG_LOAD { // a signal interrupted the verifier
+		return bpf(command, attr)
+	}
 	if errno != 0 {
 		return 0, errno
 	}
