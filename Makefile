@@ -149,9 +149,10 @@ unit: ## Run the tests that need no root.
 
 # The parts of soak, each an hour at most. An area runs on this machine (soak-cni) and in guests (soak-oldest-cni).
 AREAS    := cnitest cni datapath overlay agent rest
+HOST     := $(AREAS) extension
 GUESTS   := $(addprefix oldest-,$(AREAS:agent=agent-1 agent-2)) middle-datapath flowtable bare arm64
 CLUSTERS := e2e kubernetes policy outages procedures flannel generated kubectl release
-SOAK     := $(AREAS) $(GUESTS) $(CLUSTERS) newest fuzz peers conformance
+SOAK     := $(HOST) $(GUESTS) $(CLUSTERS) newest fuzz peers conformance
 
 # $(call except,PACKAGES,OTHERS) lists packages.
 except = $$($(GO) list $(1) | grep -vxFf <($(GO) list $(2)))
@@ -164,7 +165,8 @@ BUILD_TESTS    := ^TestGeneratedFilesAreCurrent$$
 
 soak-cnitest soak-oldest-cnitest: PACKAGES = ./cni/cnitest/...
 soak-cni soak-oldest-cni:         PACKAGES = $(call except,./cni/...,./cni/cnitest/...)
-soak-datapath:                    PACKAGES = $(BPF_PACKAGES)
+soak-datapath:                    PACKAGES = $(call except,$(BPF_PACKAGES),./datapath/extension/...)
+soak-extension:                   PACKAGES = ./datapath/extension/...
 soak-%-datapath:                  PACKAGES = $(BPF_PACKAGES)
 soak-overlay soak-oldest-overlay: PACKAGES = $(call except,./overlay/...,./overlay/agent/...)
 soak-agent:                       PACKAGES = ./overlay/agent/...
@@ -203,7 +205,7 @@ soak-parts: ## List the parts of soak.
 	@echo $(SOAK)
 
 $(filter-out soak-release,$(SOAK:%=soak-%)): setup-soak
-$(AREAS:%=soak-%):
+$(HOST:%=soak-%):
 	CNIKIT_SCALE=$(SOAK_SCALE) CGO_ENABLED=1 GORACE=atexit_sleep_ms=0 timeout 1h $(GO) test $(RACE) -count=1 -parallel 4 -timeout 1h $(TESTFLAGS) $(PACKAGES)
 soak-arm64: setup-arm64
 $(GUESTS:%=soak-%):

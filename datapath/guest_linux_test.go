@@ -28,7 +28,7 @@ func TestInGuests(t *testing.T) {
 	o := guest.Options{Env: []string{"CNIKIT_SCALE=1"}, Modules: []string{"sch_ingress", "cls_bpf"}}
 	tests := `^(TestGuest.*|TestCountersAddUp|TestExit.*|TestMasks.*|Test.*WithoutPerfmon|TestBlame.*|TestVerdictInRange.*)$`
 	if testenv.Scale(t, 1) > 1 {
-		o.Timeout = 20 * time.Minute
+		o.Timeout = 50 * time.Minute // up to eight guests share the machine
 		tests += `|^(TestVerdicts|TestEmptySlots|TestRandom.*|TestTailCall.*)$`
 	}
 	var lock sync.Mutex

@@ -18,15 +18,16 @@ import (
 	"github.com/cnikit/cnikit/internal/test/testenv"
 )
 
-// Only one kernel runs the full sizes, which take long in an emulator.
 func TestInGuests(t *testing.T) {
 	t.Parallel()
 	for _, kernel := range guest.Kernels(t) {
 		t.Run(kernel, func(t *testing.T) {
 			t.Parallel()
-			o := guest.Options{Kernel: kernel, Modules: []string{"veth", "sch_ingress", "cls_bpf"}}
-			if scale := testenv.Scale(t, 1); scale > 1 && kernel == "6.12" {
-				o.Env, o.Timeout = []string{fmt.Sprint("CNIKIT_SCALE=", scale)}, 55*time.Minute
+			o := guest.Options{
+				Kernel: kernel, Modules: []string{"veth", "sch_ingress", "cls_bpf"}, Env: guest.ScaledDown(t, kernel),
+			}
+			if testenv.Scale(t, 1) > 1 {
+				o.Timeout = 50 * time.Minute
 			}
 			t.Logf("%s", guest.Test(t, "^Test(Guest|WithoutSysAdmin$|ExitHandlersNamePerfmon$|ProbeWithoutRights$)", o).Output)
 		})

@@ -31,13 +31,14 @@ func TestInGuests(t *testing.T) {
 	for _, kernel := range guest.Kernels(t) {
 		t.Run(kernel, func(t *testing.T) {
 			t.Parallel()
-			pattern, o := "^Test(Both|Guest)",
-				guest.Options{Kernel: kernel, Files: guestFiles(t), Timeout: 20 * time.Minute}
-			switch scale := testenv.Scale(t, 1); {
-			case kernel == "6.1": // it does not have TCX
+			o := guest.Options{Kernel: kernel, Files: guestFiles(t), Env: guest.ScaledDown(t, kernel), Timeout: 20 * time.Minute}
+			if testenv.Scale(t, 1) > 1 {
+				o.Timeout = 50 * time.Minute
+			}
+
+			pattern := "^Test(Both|Guest)"
+			if kernel == "6.1" { // it does not have TCX
 				pattern = "^Test(Guest(Lying|Own)|Both(FewCapabilities|RequiredIsDown|XDPAndCgroup))"
-			case kernel == "6.12" && scale > 1:
-				o.Env, o.Timeout = []string{fmt.Sprint("CNIKIT_SCALE=", scale)}, 50*time.Minute
 			}
 			guest.Test(t, pattern, o)
 		})

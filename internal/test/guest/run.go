@@ -32,6 +32,17 @@ func Kernels(t testing.TB) []string {
 	return []string{Usual}
 }
 
+// ScaledDown returns the [Options.Env] for tests whose full size would take hours in an emulator.
+// [Usual] gets a tenth of CNIKIT_SCALE, and the other kernels get the sizes of CI.
+func ScaledDown(t testing.TB, kernel string) []string {
+	t.Helper()
+	scale := 1
+	if kernel == Usual {
+		scale = max(1, testenv.Scale(t, 1)/10)
+	}
+	return []string{fmt.Sprint("CNIKIT_SCALE=", scale)}
+}
+
 // Run boots a kernel, runs the program to its end and returns the result. A failed program
 // is not an error: see [Result.Status]. A guest without a report is an [Error]. If this
 // machine does not meet a requirement, the test is skipped, or fails in CI.
@@ -77,7 +88,7 @@ func Test(t *testing.T, pattern string, o Options) *Result {
 	t.Helper()
 	testenv.Guest(t)
 	if o.Kernel != Usual {
-		testenv.Soak(t, "cni, -datapath, -overlay or -rest")
+		testenv.Soak(t, "cni, -datapath, -extension, -overlay or -rest")
 	}
 	if o.Program == "" {
 		o.Program = testenv.BuildTest(t)
