@@ -194,8 +194,12 @@ func resultsRoutes(p *caseEnv) {
 
 	inside := p.inventory(a.ns)
 	for _, route := range made {
-		if len(inside.routesLike(route)) == 0 {
+		switch {
+		case len(inside.routesLike(route)) > 0:
+		case route.GW.IsValid():
 			p.fault("the result lists a route to %s via %s, which is not in the container", route.Dst, route.GW)
+		default:
+			p.fault("the result lists a route to %s, which is not in the container", route.Dst)
 		}
 	}
 }
