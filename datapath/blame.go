@@ -9,6 +9,8 @@ import (
 	"strings"
 
 	"github.com/cilium/ebpf"
+
+	"github.com/cnikit/cnikit/datapath/internal/bpf"
 )
 
 // span marks where a part's code, or the generated code around it, begins in the built program.
@@ -30,7 +32,7 @@ func (p *Plan) Blame(err error) *HookError {
 	if !errors.As(err, &refused) {
 		return nil
 	}
-	log, text := withoutStatistics(refused.Log), err.Error()
+	log, text := bpf.TrimLog(refused.Log), err.Error()
 	if len(log) == 0 {
 		return nil
 	}
@@ -74,14 +76,6 @@ func (e *entrypoint) tailCallOwner(built *ebpf.CollectionSpec, matches func(prog
 		}
 	}
 	return nil
-}
-
-// withoutStatistics strips the statistics from a verifier log, so that its last line is the reason for the rejection.
-func withoutStatistics(log []string) []string {
-	return slices.DeleteFunc(slices.Clone(log), func(line string) bool {
-		return line == "" || strings.HasPrefix(line, "processed ") || strings.HasPrefix(line, "verification time ") ||
-			strings.HasPrefix(line, "stack depth ")
-	})
 }
 
 // logged matches instruction numbers in the verifier's log: at the start of a line, and in messages.

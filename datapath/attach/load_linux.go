@@ -86,6 +86,7 @@ func (a *Attachment) load(plan *datapath.Plan, o LoadOptions, points Points) (*G
 
 // explainLoadError adds the hook at fault to a loader error, and a hint if the process lacks CAP_PERFMON.
 func explainLoadError(plan *datapath.Plan, err error) error {
+	err = bpf.WithReason(err)
 	if blamed := plan.Blame(err); blamed != nil {
 		err = fmt.Errorf("%w: %w", blamed, err)
 	}

@@ -105,7 +105,7 @@ func (l *Loaded) Load(spec *ebpf.CollectionSpec, replacements map[string]*ebpf.M
 	options := ebpf.CollectionOptions{MapReplacements: replacements, Cache: bpf.KernelTypes()}
 	c, err := ebpf.NewCollectionWithOptions(rest, options)
 	if err != nil {
-		return err
+		return bpf.WithReason(err)
 	}
 	defer c.Close()
 

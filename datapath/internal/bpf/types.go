@@ -21,7 +21,7 @@ func NewProgram(spec *ebpf.ProgramSpec) (*ebpf.Program, error) {
 	single := &ebpf.CollectionSpec{Programs: map[string]*ebpf.ProgramSpec{spec.Name: spec}}
 	c, err := ebpf.NewCollectionWithOptions(single, ebpf.CollectionOptions{Cache: KernelTypes()})
 	if err != nil {
-		return nil, err
+		return nil, WithReason(err)
 	}
 	return c.Programs[spec.Name], nil
 }
