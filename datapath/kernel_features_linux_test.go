@@ -353,6 +353,9 @@ func TestDocumentedHooksAlone(t *testing.T) {
 			collection.Close()
 			continue
 		}
-		require.ErrorContains(t, err, "R2 !read_ok", name)
+
+		var verifier *ebpf.VerifierError
+		require.ErrorAs(t, err, &verifier, name)
+		require.Contains(t, verifier.Log, "R2 !read_ok", name)
 	}
 }
