@@ -176,8 +176,8 @@ soak-oldest-rest:                 PACKAGES = $(call except,./...,./cni/... ./ove
 
 # The agent's tests take more than an hour in guests, so two parts divide them by name.
 SKIP = $(BUILD_TESTS)
-soak-oldest-agent-1: SKIP = $(BUILD_TESTS)|^Test[^A-D]
-soak-oldest-agent-2: SKIP = $(BUILD_TESTS)|^Test[A-D]
+soak-oldest-agent-1: SKIP = $(BUILD_TESTS)|^Test[^A-P]
+soak-oldest-agent-2: SKIP = $(BUILD_TESTS)|^Test[A-P]
 
 # The race detector slows the overlay's random models too much for an hour. CI runs fewer seeds of them with it.
 RACE = -race
