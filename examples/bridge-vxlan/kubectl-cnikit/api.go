@@ -205,6 +205,9 @@ func (a *api) remoteCommand(ctx context.Context, exec *url.URL, stdout, stderr i
 // webSocketRefused matches client-go's message, because the error's type depends on the version: the one that releases
 // pin has moved it to k8s.io/streaming, and httpstream.IsUpgradeFailure no longer recognizes it.
 func webSocketRefused(err error) bool {
+	if err == nil { // older versions also ask after a success
+		return false
+	}
 	return strings.Contains(err.Error(), "unable to upgrade streaming request") || httpstream.IsHTTPSProxyError(err)
 }
 

@@ -6,6 +6,7 @@ import (
 	"net/http/httptest"
 	"os"
 	"path/filepath"
+	"slices"
 	"testing"
 	"time"
 
@@ -14,6 +15,7 @@ import (
 	corev1 "k8s.io/api/core/v1"
 	"k8s.io/apimachinery/pkg/util/httpstream"
 	"k8s.io/apimachinery/pkg/util/httpstream/spdy"
+	"k8s.io/apimachinery/pkg/util/httpstream/wsstream"
 	"k8s.io/apimachinery/pkg/util/remotecommand"
 )
 
@@ -43,17 +45,49 @@ func serveSPDY(w http.ResponseWriter, r *http.Request) {
 	<-conn.CloseChan()
 }
 
-func TestExecFallsBackToSPDY(t *testing.T) {
-	server := httptest.NewServer(http.HandlerFunc(serveSPDY))
+// serveWebSocket runs a command that prints its arguments and succeeds.
+func serveWebSocket(w http.ResponseWriter, r *http.Request) {
+	conn := wsstream.NewConn(map[string]wsstream.ChannelProtocolConfig{
+		remotecommand.StreamProtocolV5Name: {
+			Binary:   true,
+			Channels: slices.Repeat([]wsstream.ChannelType{wsstream.WriteChannel}, remotecommand.StreamErr+1),
+		},
+	})
+	_, streams, err := conn.Open(w, r)
+	if err != nil {
+		return
+	}
+	defer conn.Close()
+
+	fmt.Fprint(streams[remotecommand.StreamStdOut], r.URL.Query()["command"])
+	fmt.Fprint(streams[remotecommand.StreamStdErr], "faults: 0")
+	fmt.Fprint(streams[remotecommand.StreamErr], `{"status":"Success"}`)
+}
+
+// execThrough runs the agent's check through an API server with this handler.
+func execThrough(t *testing.T, handler http.HandlerFunc) output {
+	t.Helper()
+
+	server := httptest.NewServer(handler)
 	defer server.Close()
+
 	o := options{kubeconfig: filepath.Join(t.TempDir(), "kubeconfig")}
 	require.NoError(t, os.WriteFile(o.kubeconfig, nil, 0o600))
 	o.overrides.ClusterInfo.Server = server.URL
+
 	var a api
 	a.stream = a.remoteCommand
 	require.NoError(t, a.connect(&o))
 
 	out, err := a.exec(t.Context(), time.Minute, program{"kube-system", "pod", "agent", "/agent"}, "check")
 	require.NoError(t, err)
-	assert.Equal(t, output{[]byte("[/agent check]"), []byte("faults: 1"), exitFault}, out)
+	return out
+}
+
+func TestExecUsesWebSocket(t *testing.T) {
+	assert.Equal(t, output{[]byte("[/agent check]"), []byte("faults: 0"), exitOK}, execThrough(t, serveWebSocket))
+}
+
+func TestExecFallsBackToSPDY(t *testing.T) {
+	assert.Equal(t, output{[]byte("[/agent check]"), []byte("faults: 1"), exitFault}, execThrough(t, serveSPDY))
 }
