@@ -23,6 +23,8 @@ type suite struct {
 	// minimum number of specs that pass with this project's executable; some need features that a kernel may lack
 	passed int
 	slow   string // regular expression for slow specs, which a short run omits
+
+	iptables bool // its specs run that program, so a guest needs this machine's files
 }
 
 var suites = []suite{
@@ -34,7 +36,7 @@ var suites = []suite{
 	{pkg: "plugins/main/tap", passed: 3},
 	{pkg: "plugins/main/vlan"},
 	{pkg: "plugins/meta/bandwidth", passed: 1},
-	{pkg: "plugins/meta/firewall", passed: 1, slow: "should prevent communication"},
+	{pkg: "plugins/meta/firewall", passed: 1, slow: "should prevent communication", iptables: true},
 	{pkg: "plugins/meta/portmap", passed: 5},
 	{pkg: "integration", passed: 2, slow: "limits traffic only on the restricted"},
 }
