@@ -195,6 +195,28 @@ func TestGuestCgroupSlotsTakeHooksWithTailCalls(t *testing.T) {
 	}
 }
 
+// The network stack keeps its own data in skb->cb. Like any cgroup_skb program, a slot must find it cleared.
+func TestGuestCgroupSlotsGetTheirOwnControlBlock(t *testing.T) {
+	testenv.InGuest(t)
+	const cb, words = 48, 5 // in __sk_buff
+
+	allowIfCleared := asm.Instructions{asm.Mov.Imm(asm.R0, 0)}
+	for i := range int16(words) {
+		allowIfCleared = append(allowIfCleared,
+			asm.LoadMem(asm.R2, asm.R1, cb+4*i, asm.Word),
+			asm.JNE.Imm(asm.R2, 0, "done"),
+		)
+	}
+	allowIfCleared = append(allowIfCleared, asm.Mov.Imm(asm.R0, 1), asm.Return().WithSymbol("done"))
+
+	ingress := kind{program: ebpf.CGroupSKB, attach: ebpf.AttachCGroupInetIngress}
+	d := loadDispatcher(t, ingress.spec(returning(1)), []datapath.Hook{hook(datapath.Pre, "a", nil)}, datapath.Options{})
+	d.fill(t, func(datapath.SlotInfo) asm.Instructions { return allowIfCleared })
+	inCgroup(t, ingress.attach, d.program)
+
+	require.NoError(t, newSender(t).send())
+}
+
 // packetChangers returns code that the kernel treats as changing packets, and that proceeds.
 func packetChangers(t *testing.T, k kind) map[string]asm.Instructions {
 	t.Helper()

@@ -114,12 +114,19 @@ func (e *entrypoint) stub(p *part) asm.Instructions {
 	empty := p.hook.empty
 	first := asm.Mov.Imm(asm.R0, empty).WithSymbol(p.symbol).WithSource(asm.Comment("slot of " + printable(p.hook.ID())))
 	function := &btf.Func{Name: p.symbol, Linkage: btf.GlobalFunc, Type: e.proto(p.kind)}
+	code := asm.Instructions{btf.WithFuncMetadata(first, function)}
 
-	return asm.Instructions{
-		btf.WithFuncMetadata(first, function),
+	// The kernel saves and clears the stack's skb->cb around a cgroup_skb program only if that program uses it. Without
+	// this read, an extension would get the stack's data. Linux 7.3 refuses it instead, also if it makes tail calls.
+	if e.program.Type == ebpf.CGroupSKB {
+		const cb = 48 // offset in __sk_buff
+		code = append(code, asm.LoadMem(asm.R2, asm.R1, cb, asm.Word))
+	}
+
+	return append(code,
 		skip(asm.JEq.Imm(asm.R0, empty, ""), 2),
 		asm.Mov.Imm(asm.R2, 0),
 		e.typ.changer.Call(),
 		asm.Return(),
-	}
+	)
 }
