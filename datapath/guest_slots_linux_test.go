@@ -214,7 +214,9 @@ func TestGuestCgroupSlotsGetTheirOwnControlBlock(t *testing.T) {
 	d.fill(t, func(datapath.SlotInfo) asm.Instructions { return allowIfCleared })
 	inCgroup(t, ingress.attach, d.program)
 
-	require.NoError(t, newSender(t).send())
+	s := newSender(t)
+	require.NoError(t, unix.SetNonblock(s.to, true)) // a drop on ingress is silent
+	rig.Await(t, "the hook allows a datagram", func() bool { return s.send() == nil })
 }
 
 // packetChangers returns code that the kernel treats as changing packets, and that proceeds.
