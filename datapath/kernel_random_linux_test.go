@@ -5,6 +5,7 @@ import (
 	"errors"
 	"fmt"
 	"math/rand/v2"
+	"slices"
 	"testing"
 
 	"github.com/cilium/ebpf"
@@ -256,6 +257,7 @@ func FuzzMutants(f *testing.F) {
 	for seed := range uint64(10) {
 		f.Add(seed, seed)
 	}
+	f.Add(uint64(106), uint64(61)) // would turn a loop's counter into a pointer
 	f.Fuzz(func(t *testing.T, program, changes uint64) { loadMutant(t, program, changes) })
 }
 
@@ -317,6 +319,10 @@ func loads(spec *ebpf.CollectionSpec) error {
 func mutate(rng *rand.Rand, code asm.Instructions) {
 	for range 1 + rng.IntN(3) {
 		i := rng.IntN(len(code))
+		if inLoop(code, i) {
+			continue // the verifier needs longer to reject an endless loop than the fuzzer waits
+		}
+
 		ins, other := &code[i], &code[rng.IntN(len(code))]
 		free := ins.Reference() == "" && !ins.IsBuiltinCall()
 		switch rng.IntN(6) {
@@ -344,4 +350,21 @@ func mutate(rng *rand.Rand, code asm.Instructions) {
 			}
 		}
 	}
+}
+
+// inLoop reports whether instruction i belongs to a loop, or to the code that initializes its counter.
+func inLoop(code asm.Instructions, i int) bool {
+	const initialization = 2 // instructions before the loop's label
+
+	for end, jump := range code {
+		if end < i || !jump.OpCode.Class().IsJump() || jump.IsFunctionCall() || jump.Reference() == "" {
+			continue
+		}
+
+		start := slices.IndexFunc(code[:end], func(ins asm.Instruction) bool { return ins.Symbol() == jump.Reference() })
+		if start >= 0 && start-initialization <= i {
+			return true
+		}
+	}
+	return false
 }
