@@ -3,10 +3,8 @@ package netif
 import (
 	"bytes"
 	"context"
-	"crypto/rand"
 	"errors"
 	"fmt"
-	"net"
 	"slices"
 	"time"
 
@@ -64,7 +62,7 @@ func (n *Namespace) createBridge(b Bridge) (Link, error) {
 	attrs := netlink.NewLinkAttrs()
 	attrs.Name = b.Name
 	attrs.MTU = b.MTU
-	attrs.HardwareAddr = randomMAC()
+	attrs.HardwareAddr = nl.RandomMAC()
 	if err := n.conn.AddLink(&netlink.Bridge{LinkAttrs: attrs}); err != nil {
 		return Link{}, err
 	}
@@ -141,7 +139,7 @@ func (n *Namespace) pinMAC(link netlink.Link, b Bridge) error {
 	}
 
 	if isZero(mac) { // a bridge that lost its last port
-		return n.conn.SetMAC(link, randomMAC())
+		return n.conn.SetMAC(link, nl.RandomMAC())
 	}
 	if len(ports) == 0 {
 		// Some kernels add the untagged local entry only when the address changes. Without it the bridge is unreachable.
@@ -309,14 +307,6 @@ func (i Interface) SetVLANs(keep bool, vlans ...VLAN) error {
 		}
 	}
 	return nil
-}
-
-// randomMAC returns a locally administered unicast address.
-func randomMAC() net.HardwareAddr {
-	mac := make(net.HardwareAddr, 6)
-	_, _ = rand.Read(mac)  // never fails
-	mac[0] = mac[0]&^1 | 2 // clear the multicast bit, set the local bit
-	return mac
 }
 
 // forwardingTimeout is slightly more than twice the longest forward delay of a bridge.

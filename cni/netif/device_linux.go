@@ -38,7 +38,7 @@ func (n *Namespace) createLink(d Device, in *Namespace) (Link, error) {
 	err = n.conn.AddDevice(request, in.ns)
 	if errors.Is(err, nl.ErrExists) && !n.ns.Equal(in.ns) {
 		// Older kernels require the name to be free in n too. Use a temporary name, and rename the link below.
-		request.Name = fmt.Sprintf("new%x", []byte(randomMAC()))
+		request.Name = fmt.Sprintf("new%x", []byte(nl.RandomMAC()))
 		err = n.conn.AddDevice(request, in.ns)
 	}
 	if err != nil {
@@ -75,8 +75,11 @@ func (n *Namespace) kernelDevice(d Device) (nl.Device, error) {
 		return request, fmt.Errorf("the name %w", err)
 	}
 
+	inheritsMAC := d.Kind == "vlan" || d.Kind == "ipvlan" || d.Mode == "passthru"
 	if len(d.MAC) > 0 {
 		request.MAC = d.MAC
+	} else if !inheritsMAC {
+		request.MAC = nl.RandomMAC()
 	}
 
 	switch needsParent := d.Kind != "dummy" && d.Kind != "ifb"; {

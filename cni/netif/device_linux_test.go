@@ -10,6 +10,7 @@ import (
 
 	"github.com/cnikit/cnikit/cni/netif"
 	"github.com/cnikit/cnikit/internal/test/guest"
+	"github.com/cnikit/cnikit/internal/test/rig"
 	"github.com/cnikit/cnikit/internal/test/testenv"
 )
 
@@ -29,6 +30,7 @@ func create(t *testing.T, d netif.Device) netlink.Link {
 	_, err = node.CreateLink(d, pod.Namespace)
 	require.ErrorIs(t, err, netif.ErrExists)
 	made := pod.link(t, "eth0")
+	require.False(t, rig.HasKernelMAC(t, pod.ns.Do, "eth0"), "udev would change the address of the %s", d.Kind)
 	require.NoError(t, undo.run(t))
 	require.Equal(t, []string{"lo"}, pod.names(t))
 	require.Len(t, node.names(t), 3)
@@ -63,6 +65,20 @@ func TestCreateLink(t *testing.T) {
 		_, err := node.CreateLink(d, node.Namespace)
 		require.ErrorContains(t, err, words)
 		require.Len(t, node.names(t), 3, words)
+	}
+}
+
+func TestUdevLeavesNewLinksAlone(t *testing.T) {
+	node := newSpace(t)
+	node.addLink(t, "foreign")
+	require.True(t, rig.HasKernelMAC(t, node.ns.Do, "foreign"))
+
+	_, _, err := node.EnsureBridge(netif.Bridge{Name: "bridge"})
+	require.NoError(t, err)
+	_, _, err = node.CreateVeth(netif.Veth{Name: "end", Peer: "peer"}, node.Namespace)
+	require.NoError(t, err)
+	for _, name := range []string{"bridge", "end", "peer"} {
+		require.False(t, rig.HasKernelMAC(t, node.ns.Do, name), name)
 	}
 }
 

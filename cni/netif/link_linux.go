@@ -128,8 +128,10 @@ func (n *Namespace) CreateVeth(v Veth, peer *Namespace) (end, peerEnd Link, err 
 	attrs := netlink.NewLinkAttrs()
 	attrs.Name = v.Name
 	attrs.MTU = v.MTU
+	attrs.HardwareAddr = nl.RandomMAC()
 	pair := &netlink.Veth{LinkAttrs: attrs}
 	pair.PeerName = v.Peer
+	pair.PeerHardwareAddr = nl.RandomMAC()
 	if v.PeerMAC != ([6]byte{}) {
 		pair.PeerHardwareAddr = v.PeerMAC[:]
 	}
@@ -137,7 +139,7 @@ func (n *Namespace) CreateVeth(v Veth, peer *Namespace) (end, peerEnd Link, err 
 	err = peer.ns.WithFd(func(fd int) error {
 		pair.PeerNamespace = netlink.NsFd(fd)
 		if v.Netkit {
-			return n.conn.AddLink(nl.Netkit{Veth: pair})
+			return n.addNetkit(v, pair)
 		}
 		return n.conn.AddLink(pair)
 	})
@@ -160,6 +162,18 @@ func (n *Namespace) CreateVeth(v Veth, peer *Namespace) (end, peerEnd Link, err 
 
 	n.onUndo("link "+v.Name, func(n *Namespace) error { return n.conn.DelLink(pair) })
 	return end, peerEnd, nil
+}
+
+// addNetkit creates a netkit pair. Before Linux 6.10 only the kernel can pick its MAC addresses, and then udev cannot
+// change them either.
+func (n *Namespace) addNetkit(v Veth, pair *netlink.Veth) error {
+	err := n.conn.AddLink(nl.Netkit{Veth: pair})
+	if !errors.Is(err, errors.ErrUnsupported) || v.PeerMAC != ([6]byte{}) {
+		return err
+	}
+
+	pair.HardwareAddr, pair.PeerHardwareAddr = nil, nil
+	return n.conn.AddLink(nl.Netkit{Veth: pair})
 }
 
 // CheckNetkit returns an error that matches [errors.ErrUnsupported] if the kernel cannot create

@@ -13,8 +13,10 @@ import (
 
 	"github.com/stretchr/testify/assert"
 	"github.com/stretchr/testify/require"
+	"github.com/vishvananda/netlink"
 
 	"github.com/cnikit/cnikit/cni/cnitest"
+	"github.com/cnikit/cnikit/internal/test/rig"
 	"github.com/cnikit/cnikit/overlay"
 	"github.com/cnikit/cnikit/overlay/overlaytest"
 	"github.com/cnikit/cnikit/overlay/routed"
@@ -322,6 +324,20 @@ func TestWatchRepairsDrift(t *testing.T) {
 		h.ip(drift[0])
 		h.shows(drift[1], drift[2])
 	}
+}
+
+func TestUdevLeavesADeviceWithoutAGivenMACAlone(t *testing.T) {
+	h := newHost(t)
+	c := direct()
+	c.Overhead = 50
+	c.Description = overlay.Description{Device: "mynet0", DeviceKind: "vxlan", Packets: overlay.Packets{Port: 4790}}
+	c.Device = func(overlay.Peer) netlink.Link { return &netlink.Vxlan{VxlanId: 1, Port: 4790} }
+	b, err := routed.New(c)
+	require.NoError(t, err)
+
+	engine, _ := h.run(b)
+	h.converge(engine)
+	require.False(t, rig.HasKernelMAC(t, h.ns.Do, "mynet0"))
 }
 
 func TestOtherSettingsReplaceTheDevice(t *testing.T) {

@@ -196,6 +196,13 @@ func (b *backend) create(conn *hostnet.Conn, link netlink.Link, name, alias stri
 	attrs := link.Attrs()
 	attrs.Name = b.temporaryName()
 	attrs.Flags &^= net.FlagUp // the kernel may refuse to rename a link that is up
+	switch link.(type) {
+	case *netlink.Vxlan, *netlink.Geneve, *netlink.Gretap: // the tunnels that carry Ethernet
+		if attrs.HardwareAddr == nil {
+			attrs.HardwareAddr = nl.RandomMAC()
+		}
+	}
+
 	if err := conn.AddLink(link); err != nil {
 		return err
 	}

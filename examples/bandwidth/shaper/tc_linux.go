@@ -56,6 +56,7 @@ func (s shaping) install() error {
 		ifb.MTU = s.hostEnd.MTU
 		ifb.TxQLen = 1000
 		ifb.Flags = net.FlagUp
+		ifb.HardwareAddr = s.hostEnd.MAC // any will do, but udev would replace one that the kernel picks
 		if err := h.LinkAdd(ifb); err != nil {
 			return explainError("create "+s.ifb, "ifb", err)
 		}

@@ -1,6 +1,7 @@
 package nl
 
 import (
+	"crypto/rand"
 	"errors"
 	"fmt"
 	"net"
@@ -38,6 +39,15 @@ func (c *Conn) AddLink(l netlink.Link) error {
 		_ = c.DelLink(l)
 	}
 	return err
+}
+
+// RandomMAC returns a locally administered unicast address. Give one to each new link: if the kernel picks the
+// address, udev replaces it some time later, and neighbors that have learned the first one are cut off.
+func RandomMAC() net.HardwareAddr {
+	mac := make(net.HardwareAddr, 6)
+	_, _ = rand.Read(mac)  // never fails
+	mac[0] = mac[0]&^1 | 2 // clear the multicast bit, set the local bit
+	return mac
 }
 
 // learnIndex ensures that the index of a new link is known. The library looks it up once, and leaves zero
