@@ -200,7 +200,7 @@ func load(fields ...Field) (list Expr) {
 
 // An origin is the expression that reads a field.
 type origin struct {
-	name              string // "meta", "fib", "ct" or "payload"
+	name              string // "meta", "fib", "rt", "ct" or "payload"
 	key, offset, size uint32 // for "payload", key selects the header; the others use only key
 }
 
@@ -223,6 +223,8 @@ func (f Field) origin() origin {
 		Mark:            {name: "meta", key: unix.NFT_META_MARK},
 		DestType:        {name: "fib", key: unix.NFT_FIB_RESULT_ADDRTYPE},
 		ReverseLink:     {name: "fib", key: unix.NFT_FIB_RESULT_OIF},
+		NextHop4:        {name: "rt", key: unix.NFT_RT_NEXTHOP4},
+		NextHop6:        {name: "rt", key: unix.NFT_RT_NEXTHOP6},
 		State:           {name: "ct", key: unix.NFT_CT_STATE},
 		Status:          {name: "ct", key: unix.NFT_CT_STATUS},
 		Direction:       {name: "ct", key: unix.NFT_CT_DIRECTION},
@@ -260,6 +262,6 @@ func (o origin) load(to uint32) Expr {
 		more = nlmsg.Bytes(unix.NFTA_CT_DIRECTION, []byte{0}) // original
 	}
 
-	// The payload, fib and ct expressions number their first two attributes like meta.
+	// The payload, fib, rt and ct expressions number their first two attributes like meta.
 	return expr(o.name, nlmsg.Number(unix.NFTA_META_DREG, to), nlmsg.Number(unix.NFTA_META_KEY, o.key), more)
 }

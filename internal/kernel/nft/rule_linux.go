@@ -164,6 +164,10 @@ func attributesOf(expression string) (a attributes) {
 		a.registers = []uint16{unix.NFTA_FIB_DREG}
 		a.numbers = []uint16{unix.NFTA_FIB_RESULT, unix.NFTA_FIB_FLAGS}
 
+	case "rt":
+		a.registers = []uint16{unix.NFTA_RT_DREG}
+		a.numbers = []uint16{unix.NFTA_RT_KEY}
+
 	case "payload":
 		a.registers = []uint16{unix.NFTA_PAYLOAD_DREG, unix.NFTA_PAYLOAD_SREG}
 		a.numbers = []uint16{unix.NFTA_PAYLOAD_BASE, unix.NFTA_PAYLOAD_OFFSET, unix.NFTA_PAYLOAD_LEN}

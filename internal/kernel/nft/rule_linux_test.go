@@ -35,6 +35,8 @@ func TestRulesAreEqualByTheirExpressions(t *testing.T) {
 		{"meta nfproto ipv6", []nft.Expr{nft.Is(nft.Family, unix.NFPROTO_IPV6)}},
 		{`iifname != "lo"`, []nft.Expr{nft.IsNot(nft.InLink, nft.LinkName("lo")...)}},
 		{"fib saddr . iif oif != 0", []nft.Expr{nft.IsNot(nft.ReverseLink, 0, 0, 0, 0)}},
+		{"rt ip nexthop != 0.0.0.0", []nft.Expr{nft.IsNot(nft.NextHop4, 0, 0, 0, 0)}},
+		{"rt ip6 nexthop != ::", []nft.Expr{nft.IsNot(nft.NextHop6, make([]byte, 16)...)}},
 		{"fib daddr type != unspec", []nft.Expr{nft.IsNot(nft.DestType, 0, 0, 0, 0)}},
 		{"tcp dport 80 notrack", []nft.Expr{tcp, nft.Is(nft.Port, 0, 80), nft.NoTrack()}},
 		{"snat ip to 10.0.0.1", []nft.Expr{nft.SNAT(unix.NFPROTO_IPV4, source)}},

@@ -317,6 +317,41 @@ func TestSpoofingNamesTheLinkButIgnoresNoise(t *testing.T) {
 	})
 }
 
+// The kernel loops the node's own multicast back, as if it came from the link. systemd-resolved sends some on each.
+func TestTheNodesOwnMulticastIsNotSpoofing(t *testing.T) {
+	t.Parallel()
+	r := newFixture(t, false)
+	r.keep(r.link)
+
+	index := r.node.Link("port").Attrs().Index
+	v4, v6 := r.receivers[unix.ETH_P_IP], r.receivers[unix.ETH_P_IPV6]
+	rig.Must(r, unix.BindToDevice(v4, "port"), unix.SetsockoptInt(v4, unix.SOL_SOCKET, unix.SO_BROADCAST, 1))
+	rig.Retry(r, "DAD has ended", func() error { return unix.Bind(v6, &unix.SockaddrInet6{Addr: [16]byte(ip(node6))}) })
+	allNodes := &unix.SockaddrInet6{Addr: [16]byte(ip("ff02::1")), ZoneId: uint32(index)}
+
+	for what, c := range map[string]struct {
+		sender, receiver int
+		to               unix.Sockaddr
+	}{
+		"IPv4 multicast": {v4, v4, &unix.SockaddrInet4{Addr: [4]byte{224, 0, 0, 1}}},
+		"broadcast":      {v4, v4, &unix.SockaddrInet4{Addr: [4]byte{255, 255, 255, 255}}},
+		"IPv6 multicast": {v6, r.socket(r.node, unix.AF_INET6, 253), allNodes},
+	} {
+		rig.Await(r, what+" returns to the node", func() bool {
+			rig.Must(r, unix.Sendto(c.sender, []byte(what), 0, c.to))
+			buffer := make([]byte, 200)
+			n, err := unix.Read(c.receiver, buffer)
+			require.Empty(r, r.spoofing(), what)
+			return err == nil && bytes.HasSuffix(buffer[:n], []byte(what))
+		})
+	}
+
+	// The pod's frames are broadcasts too, and it cannot pass for the node.
+	r.requireRefused(ipv4(node4), "the node's IPv4 address")
+	r.requireRefused(data6(node6), "the node's IPv6 address")
+	require.Equal(r, []string{"port"}, r.spoofing())
+}
+
 func TestAuditOnlyCounts(t *testing.T) {
 	forEachKind(t, func(r *fixture) {
 		r.Audit = true
@@ -386,5 +421,6 @@ func TestReleaseTakesAddressesOutOfAllSets(t *testing.T) {
 func TestInGuests(t *testing.T) {
 	// nf_tables needs the first, but modules.dep omits it
 	modules := []string{"crc32c_generic", "veth", "bridge", "nf_tables", "nft_meta_bridge", "nft_counter"}
-	guest.Test(t, "^TestLinkAdmitsOnlyItsAddresses$", guest.Options{Kernel: guest.Oldest, Modules: modules})
+	const tests = "^Test(LinkAdmitsOnlyItsAddresses|TheNodesOwnMulticastIsNotSpoofing)$"
+	guest.Test(t, tests, guest.Options{Kernel: guest.Oldest, Modules: modules})
 }

@@ -131,6 +131,14 @@ func (t *table) addRules(audit bool) {
 		nft.Between(nft.ICMPType, []byte{listenerReport}, []byte{neighborSolicitation}), pass)
 	c.Rule("MLDv2", unspecified, nft.Is(nft.ICMPType, listenerReport2), pass)
 
+	// The kernel loops the node's own broadcast and multicast back, as if they came from the link. Unlike a pod's
+	// packets, they already have a route.
+	if !t.bridged {
+		multicast := nft.Between(nft.PacketType, []byte{unix.PACKET_BROADCAST}, []byte{unix.PACKET_MULTICAST})
+		c.Rule("the node's own IPv4 multicast", multicast, nft.IsNot(nft.NextHop4, 0, 0, 0, 0), pass)
+		c.Rule("the node's own IPv6 multicast", multicast, nft.IsNot(nft.NextHop6, make([]byte, 16)...), pass)
+	}
+
 	c.Rule("other IPv4 addresses", only4, nft.IsNot(nft.Source4, 0, 0, 0, 0), report)
 	c.Rule("other IPv6 addresses", only6, nft.IsNot(nft.Source6, make([]byte, 16)...), report)
 	if t.bridged {
