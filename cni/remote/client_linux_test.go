@@ -79,6 +79,30 @@ func TestAgentAway(t *testing.T) {
 	require.JSONEq(t, `{"cniVersion":"1.1.0","supportedVersions":["1.0.0"]}`, string(out))
 }
 
+func TestCheckOfADelegateDoesNotNeedTheAgent(t *testing.T) {
+	unready := server.Server{
+		IPAM: &recorder{}, Notices: &server.Notices{Dir: t.TempDir()},
+		Ready: func(context.Context) error { return cni.Errorf(51, "no tunnel") },
+	}
+	for name, prepare := range map[string]func(*testing.T, remote.Client){
+		"absent":          func(*testing.T, remote.Client) {},
+		"frozen":          func(t *testing.T, c remote.Client) { listen(t, c) },
+		"not ready":       func(t *testing.T, c remote.Client) { start(t, c, unready) },
+		"without service": func(t *testing.T, c remote.Client) { start(t, c, server.Server{Plugin: &recorder{}}) },
+	} {
+		t.Run(name, func(t *testing.T) {
+			t.Parallel()
+			c := newClient(t)
+			c.Wait, c.Timeout = time.Hour, time.Hour // CHECK must not use them
+			prepare(t, c)
+
+			require.Error(t, call(t, hasty(c).Notices(), check, "a", withResult, `"agent":{"vital":true}`))
+			require.NoError(t, call(t, hasty(c).IPAM(), check, "a", withResult))
+			require.NoError(t, call(t, c.Notices(), check, "a", withResult))
+		})
+	}
+}
+
 func TestAddWaitsForStartAndReadiness(t *testing.T) {
 	c, r := newClient(t), &recorder{}
 	added := background(func() error { return call(t, c.Handler(), add, "a") })

@@ -15,8 +15,12 @@
 // a [Client.Vital] agent. DEL succeeds: it is stored beside the socket, and the agent runs it later. Keep the socket on
 // a disk, not below /run, so that these DELs survive a reboot.
 //
-// The plugin never repeats an ADD that a handler may have received. A handler's errors reach the runtime unchanged,
-// even for DEL, and a panic becomes code 999. Logs and the standard error of delegates stay in the agent.
+// CHECK of [Client.IPAM] and [Client.Notices] is an exception, unless the agent is vital, because a runtime may kill a
+// container that fails it. It succeeds at once if the agent is down or not ready, after two seconds if the agent does
+// not answer, and if the handler fails with code 11, 50 or 51.
+//
+// The plugin never repeats an ADD that a handler may have received. A handler's other errors reach the runtime
+// unchanged, even for DEL, and a panic becomes code 999. Logs and the standard error of delegates stay in the agent.
 //
 // # The gate
 //

@@ -5,6 +5,7 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"slices"
 	"time"
 
 	"github.com/cnikit/cnikit/cni"
@@ -19,6 +20,7 @@ const (
 	firstPause = 5 * time.Millisecond // between two attempts to reach the agent
 	maxPause   = 100 * time.Millisecond
 	queueTime  = 10 * time.Second // to get the queue's lock, which is contended when all pods of a node stop at once
+	checkTime  = 2 * time.Second  // for a CHECK that can succeed without the agent
 )
 
 // service is the handler for one service of an agent.
@@ -51,7 +53,8 @@ func (s service) local() cni.Handler {
 	}.Handler()
 }
 
-// forward sends a command to the agent. If the agent is unavailable, a DEL is queued and other commands are retried.
+// forward sends a command to the agent. If the agent is unavailable, a DEL is queued, a delegate's CHECK is skipped,
+// and other commands are retried.
 func (s service) forward(ctx context.Context, inv cni.Invocation) ([]byte, error) {
 	config, err := readConfig(inv)
 	if err != nil {
@@ -69,9 +72,33 @@ func (s service) forward(ctx context.Context, inv cni.Invocation) ([]byte, error
 	if inv.Command == cni.CommandDel {
 		return nil, c.del(ctx, r)
 	}
+	if inv.Command == cni.CommandCheck && s.path != wire.Plugin && !c.Vital {
+		return nil, c.checkIfAvailable(ctx, r)
+	}
 
 	out, err := c.retry(ctx, r)
 	return out, c.explain(inv.Command, err)
+}
+
+// checkIfAvailable sends a CHECK once, and fails only if the agent finds a fault of the attachment. CRI-O checks every
+// pod when it starts, and loses those that fail, so the state of the agent must not count.
+func (c Client) checkIfAvailable(ctx context.Context, r wire.Request) error {
+	c.Timeout = min(c.Timeout, checkTime)
+	_, err := c.exchange(ctx, r)
+	if err == nil {
+		return nil
+	}
+
+	err = c.explain(r.Command, err)
+	unavailable := []cni.Code{cni.CodeTryAgain, cni.CodeNotAvailable, cni.CodeLimitedConnectivity}
+	if !slices.Contains(unavailable, cni.AsError(err).Code) {
+		return err
+	}
+
+	if r.Log != nil {
+		r.Log.Info("the node agent's part of CHECK is skipped", "reason", err)
+	}
+	return nil
 }
 
 // readConfig refuses a request that no agent could serve, so that it is never queued.

@@ -52,3 +52,22 @@ func TestServesAddressesAndNotices(t *testing.T) {
 	require.Eventually(t, func() bool { return len(h.leases(t)) == 0 }, patience, step)
 	h.stop(t)
 }
+
+// CRI-O checks all pods when it starts, and loses those that fail.
+func TestOnlyAPodsOwnFaultFailsItsCheck(t *testing.T) {
+	t.Parallel()
+	h := newHost(t)
+	api := newAPIServer(t, h, nodeA())
+	h.startOn(t, api, h.pluginFlags(t, "-serve=ipam,notices")...)
+	h.awaitPlugins(t)
+	sound, broken := h.addPod(t, "sound"), h.addPod(t, "broken")
+	broken.inside().do(t, "ip addr flush dev eth0")
+
+	api.Delete("nodes", "a")
+	h.status(t, notReady)
+	require.NoError(t, sound.check(t), "while the node is not ready")
+
+	h.kill(t)
+	require.NoError(t, sound.check(t), "while the agent is down")
+	require.Error(t, broken.check(t))
+}

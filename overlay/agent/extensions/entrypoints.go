@@ -222,7 +222,7 @@ func (x *Host) podCheck(ctx context.Context, pod server.Attachment) error {
 
 	host, err := x.awaitHost(ctx)
 	if host == nil && x.required() {
-		return cmp.Or(err, errNoHost)
+		return cni.Errorf(cni.CodeNotAvailable, "%w", cmp.Or(err, errNoHost)) // not the pod's fault
 	}
 	if host == nil {
 		return err
