@@ -137,6 +137,7 @@ type Backend struct {
 	flows        flows
 	lacksFIB     func() bool // runs once, because a trial delays the commits of other programs
 
+	translatable   bool                             // nodes have tunnel addresses
 	translates     bool                             // SNAT non-pod sources to the tunnel address
 	clientsOf      func(netip.Addr) [][2]netip.Addr // Config.Clients
 	limitedClients atomic.Pointer[[]nft.Range]      // the last result of clientsOf
@@ -189,6 +190,7 @@ func New(b overlay.Backend, c Config) (*Backend, error) {
 		authenticated: d.Authenticated && t.Protocol == 0,
 	}}
 
+	f.translatable = translatable
 	f.translates = c.TranslateSources || (d.Encrypted && translatable)
 	f.clientsOf = c.Clients
 	f.keeper = nft.NewKeeper(c.NetNS, familyInet, f.config.name())

@@ -249,8 +249,8 @@ func TestObstaclesNameEachPath(t *testing.T) {
 			"to host ports;",
 		"iptables -A FORWARD -m conntrack --ctstate DNAT -j DROP":     "^$",
 		"iptables -A FORWARD -m physdev --physdev-is-bridged -j DROP": "drops packets between the pods of this node;",
-		"iptables -A FORWARD -s 192.0.2.0/24 -j DROP": "drops packets from the " +
-			"addresses of other nodes to pods;",
+		"iptables -A FORWARD -s 192.0.2.0/24 -j DROP": "drops packets to pods from sockets that are bound to " +
+			"another node's IP;",
 		"iptables -A OUTPUT -o cnikit.5000 -j DROP": "OUTPUT .* drops packets from this node " +
 			"to the pods of other nodes;",
 		"iptables -A INPUT -p udp -s 192.0.2.2 -j DROP": "INPUT .* tunnel from other nodes, such as 192.0.2.2; " +
@@ -285,6 +285,39 @@ func TestObstaclesHaveCodes(t *testing.T) {
 	}
 	want := map[string]bool{"firewall-drops-pods": true, "firewall-drops-tunnel": false, "tunnel-needs-nat": false}
 	require.Equal(t, want, legacy)
+}
+
+// Like firewalld with the pod range as a trusted source. Other nodes normally send from their tunnel addresses.
+func TestAFirewallThatTrustsOnlyThePodRange(t *testing.T) {
+	t.Parallel()
+	for translates, want := range map[bool][]reconcile.Level{false: {reconcile.Advisory}, true: nil} {
+		s := newSite(t, filter.Config{TranslateSources: translates})
+		s.a.ns.Run("iptables -A FORWARD -m conntrack --ctstate ESTABLISHED -j ACCEPT; " +
+			"iptables -A FORWARD -s 10.244.0.0/16 -j ACCEPT; iptables -A FORWARD -j REJECT")
+		s.podsConnect("through the firewall")
+
+		found, err := s.a.backend.Obstacles("pod", "cnikit.5000")
+		require.NoError(t, err)
+		var levels []reconcile.Level
+		for _, o := range found {
+			levels = append(levels, o.Finding.Level)
+		}
+		require.Equal(t, want, levels, found)
+	}
+}
+
+func TestRoutedPodsOfOneNodePassTheFirewallWithoutBridgeNetfilter(t *testing.T) {
+	t.Parallel()
+	n := newSite(t, filter.Config{}).a
+	_ = n.ns.Do(func() error { // the sysctl is absent without the module
+		return os.WriteFile("/proc/sys/net/bridge/bridge-nf-call-iptables", []byte("0"), 0)
+	})
+	n.ns.Run("iptables -A FORWARD -i veth+ -o veth+ -j DROP")
+
+	found, err := n.backend.Obstacles("veth0", "cnikit.5000")
+	require.NoError(t, err)
+	require.Len(t, found, 1)
+	require.Contains(t, found[0].Message, "between the pods of this node;")
 }
 
 func TestAFirewallThatShieldsTheNodeIsAnAdvisory(t *testing.T) {

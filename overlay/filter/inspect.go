@@ -85,8 +85,10 @@ type inspector struct {
 
 // Obstacles evaluates the rules of nftables, iptables-nft and iptables-legacy for packets of the tunnel,
 // between pods, from pods to the outside, to host ports if there are any, and from nodes to pods.
-// podLink and tunnelLink name the interfaces that lead to the pods of this node and of other nodes.
-// A chain that keeps pods from their own node is an advisory, because that may be intended.
+// podLink and tunnelLink name the interfaces that lead to the pods of this node and of other nodes; for routed pods,
+// podLink is any name that begins with "veth".
+// A chain that keeps pods from their own node is an advisory, because that may be intended. So is one that only stops
+// sockets that are bound to another node's IP, which are rare.
 // A rule that cannot be evaluated is assumed to let packets pass. It also looks for IPVS services on the tunnel's port.
 //
 // An empty tunnelLink means the device in the description of the backend, and without a tunnel the link of the routes
@@ -107,7 +109,7 @@ func (f *Backend) Obstacles(podLink, tunnelLink string) ([]Obstacle, error) {
 	err := f.withRoutes(func(r *routes) error {
 		all := paths{
 			nodes: n, routes: r, pods: podLink, tunnel: tunnelLink, masquerade: !f.config.keepSources,
-			hostPorts: nat.HasHostPorts(),
+			hostPorts: nat.HasHostPorts(), tunnelAddresses: f.translatable, translated: f.translates,
 		}
 		all.tunnel = cmp.Or(all.tunnel, f.tunnel.device)
 		if all.tunnel == "" && !f.encapsulates() && f.Overhead() == 0 {
@@ -239,7 +241,16 @@ func (f *Backend) podObstacles(all *paths, results []firewall.Result, pending bo
 		case c.Amendable && !f.accepts:
 			option = "AcceptForward"
 		}
-		found = append(found, blockedBy(c.Block, codes.FirewallDropsPods, enumerate(cut[c]), fix, option))
+
+		level := reconcile.Warning
+		if slices.Equal(cut[c], []string{fromBoundSockets}) {
+			level = reconcile.Advisory
+			fix = "few programs do that; if yours do, accept packets that the host forwards from " + all.tunnel
+		}
+
+		o := blockedBy(c.Block, codes.FirewallDropsPods, enumerate(cut[c]), fix, option)
+		o.Finding.Level = level
+		found = append(found, o)
 	}
 	return found
 }
@@ -300,6 +311,8 @@ type paths struct {
 	routes                *routes
 	pods, tunnel          string // interfaces
 	masquerade, hostPorts bool
+	tunnelAddresses       bool // nodes send into the tunnel from an address of their Pod CIDR
+	translated            bool // even from sockets that are bound to another one
 
 	packets []firewall.Packet
 	names   []string // of the path of each packet
@@ -331,9 +344,9 @@ func (p *paths) addFamily(own netip.Prefix) {
 	p.addPeers(own, p.tunnel, p.samples[tunnelPath])
 	p.addPeers(own, p.routes.linkTo(p.samples[directPath]), p.samples[directPath])
 
-	if p.routes.filtersBridge(p.pods, pod.Is4()) {
+	if routed := strings.HasPrefix(p.pods, "veth"); routed || p.routes.filtersBridge(p.pods, pod.Is4()) {
 		p.addBetweenPods("between the pods of this node",
-			firewall.Packet{In: p.pods, Out: p.pods, Src: pod, Dst: pod.Next(), Bridged: true})
+			firewall.Packet{In: p.pods, Out: p.pods, Src: pod, Dst: pod.Next(), Bridged: !routed})
 	}
 
 	if outside, link := p.outside(pod); link != "" {
@@ -347,6 +360,9 @@ func (p *paths) addFamily(own netip.Prefix) {
 	p.add("from this node to its pods",
 		firewall.Packet{Path: firewall.Output, Out: p.pods, Src: own.Addr().Next(), Dst: pod})
 }
+
+// fromBoundSockets names the only packets of a node that enter the tunnel with the node's IP.
+const fromBoundSockets = "to pods from sockets that are bound to another node's IP"
 
 // addPeers adds the packets from and to peers behind one interface.
 func (p *paths) addPeers(own netip.Prefix, link string, peers []overlay.Peer) {
@@ -373,7 +389,15 @@ func (p *paths) addPeers(own netip.Prefix, link string, peers []overlay.Peer) {
 	if len(hosts) == 0 {
 		return
 	}
-	p.add("from the addresses of other nodes to pods", firewall.Packet{In: link, Out: p.pods, Peers: hosts, Dst: pod})
+
+	fromHosts := firewall.Packet{In: link, Out: p.pods, Peers: hosts, Dst: pod}
+	switch {
+	case link != p.tunnel || !p.tunnelAddresses:
+		p.add("from the addresses of other nodes to pods", fromHosts)
+	case !p.translated:
+		p.add(fromBoundSockets, fromHosts)
+	}
+
 	for _, source := range []netip.Addr{p.routes.to(pods[0]).source, p.self.Address(pod)} {
 		if source.IsValid() {
 			p.add("from this node to the pods of other nodes",
