@@ -14,9 +14,11 @@ import (
 
 	"github.com/cnikit/cnikit/cni"
 	"github.com/cnikit/cnikit/cni/chain"
+	"github.com/cnikit/cnikit/internal/codes"
 	"github.com/cnikit/cnikit/internal/disk"
 	"github.com/cnikit/cnikit/internal/document"
 	"github.com/cnikit/cnikit/internal/ordered"
+	"github.com/cnikit/cnikit/reconcile"
 )
 
 const (
@@ -147,7 +149,11 @@ func (v *Versions) pluginVersions(ctx context.Context, plugin string) ([]string,
 	known.versions, known.err = askVersions(ctx, nil, dir, plugin)
 	if known.err != nil {
 		known.versions = assumedVersions()
-		known.err = fmt.Errorf("plugin %q does not answer VERSION: %w", plugin, known.err)
+		known.err = fmt.Errorf("plugin %q does not answer VERSION: %w; %w", plugin, known.err, reconcile.Finding{
+			Level: reconcile.Advisory, Code: codes.CNIVersionLowered, Subject: plugin,
+			Message: "it is assumed to support at most CNI 1.0.0",
+			Fix:     "ship it as a static executable, because the agent's image may have no shell or libraries",
+		})
 	}
 
 	if ctx.Err() == nil {

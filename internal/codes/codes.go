@@ -53,7 +53,7 @@ const (
 // Firewall and flowtable
 const (
 	FirewallDropsTunnel  = "firewall-drops-tunnel" // the host's firewall drops packets of the tunnel
-	FirewallDropsPods    = "firewall-drops-pods"   // the host's firewall drops packets from or to pods
+	FirewallDropsPods    = "firewall-drops-pods"   // the host's firewall drops packets from or to pods; an advisory if that only affects [sockets bound to a node's IP](prepare-hosts.md#firewalld)
 	FirewallShieldsNode  = "firewall-shields-node" // the host's firewall keeps pods from their own node, which may be intended
 	FirewallUnreadable   = "firewall-unreadable"   // the host's rules cannot be read
 	TunnelNeedsNAT       = "tunnel-needs-nat"      // a NAT rule applies to packets for other nodes, but the tunnel is untracked
@@ -78,7 +78,7 @@ const (
 	BrNetfilterMissing     = "br-netfilter-missing"     // the module `br_netfilter` is not loaded
 	BridgeInUse            = "bridge-in-use"            // the bridge has the gateway addresses of another network
 	BridgeUnusable         = "bridge-unusable"          // the bridge cannot be used for another reason
-	FormerBridge           = "former-bridge"            // the bridge of an earlier pod network remains
+	FormerBridge           = "former-bridge"            // the bridge of an earlier pod network or plugin remains; only a note if it is ours and empty
 	ForeignBridgeDamaged   = "foreign-bridge-damaged"   // another plugin's bridge is down, or lacks addresses, routes or ports
 	ForeignBridgeNetfilter = "foreign-bridge-netfilter" // another plugin's bridge does not use `br_netfilter`, so Services fail between its pods
 )
@@ -89,6 +89,7 @@ const (
 	ConflistPrecedence = "conflist-precedence" // another configuration comes before ours, and bypasses it or has an outdated copy
 	ForeignPlugin      = "foreign-plugin"      // another program has [chained a plugin](other-components.md#service-meshes)
 	InvalidDropIn      = "invalid-drop-in"     // a drop-in of our network is not valid
+	CNIVersionLowered  = "cni-version-lowered" // a plugin lacks CNI 1.1.0, so the network gets no STATUS or GC; an advisory if the agent cannot run the plugin, such as a shell script
 	RuntimeDirectory   = "runtime-directory"   // the runtime and the agent use different directories
 	PluginMissing      = "plugin-missing"      // executables of the conflist or its drop-ins are missing
 	PodHooksSkipped    = "pod-hooks-skipped"   // a feature has pod hooks that the plugins do not always call
@@ -191,6 +192,7 @@ const (
 	AgentUnreachable = "agent-unreachable" // the agent could not be asked, so its node's state is unknown
 	PodNotStarted    = "pod-not-started"   // the runtime [cannot create a pod's sandbox](#a-pod-does-not-start), as with a wrong plugin directory
 	DNSUnavailable   = "dns-unavailable"   // no DNS pod is ready, or lookups fail on all tested nodes
+	ServiceFails     = "service-fails"     // the node's pods reach other pods, but [not through Services](#services-or-external-hosts-are-unreachable)
 	PodToAPIFails    = "pod-to-api-fails"  // the node's pods cannot reach the `kubernetes` Service
 	NodeToPodFails   = "node-to-pod-fails" // a host cannot reach pods, which breaks webhooks and metrics-server
 )

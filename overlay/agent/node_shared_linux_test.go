@@ -149,3 +149,23 @@ func TestRecordsFollowTheKernel(t *testing.T) {
 	})
 	require.NoError(t, running.check(t))
 }
+
+func TestAPluginThatLowersTheCNIVersionIsNamed(t *testing.T) {
+	t.Parallel()
+	h := newHost(t, nodeA())
+	h.startReady(t, h.pluginFlags(t)...)
+	lowered := finding("cni-version-lowered", "", "mesh")
+
+	// The agent's image has no shell.
+	h.replaceExecutable(t, "mesh", "#!/absent/sh\n", 0o755)
+	h.put(t, "net.d/cnikit/50-mesh.conf", `{"type": "mesh"}`)
+	h.awaitConflist(t, "1.1.0", false)
+	requireFinding(t, findingsAt(h.warned(t, lowered).Findings, "advisory"), lowered)
+	h.check(t, exitOK)
+
+	h.putPlugin(t, "mesh", `"0.4.0","1.0.0"`)
+	h.status(t, func(r report) bool { return len(r.Warnings) == 0 && lowered.in(r.NoteFindings) })
+
+	h.putPlugin(t, "mesh", allVersions)
+	h.status(t, func(r report) bool { return len(r.Warnings) == 0 && !lowered.in(r.NoteFindings) })
+}

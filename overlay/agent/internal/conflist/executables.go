@@ -308,6 +308,19 @@ func (s Settings) commonVersions(ctx context.Context, versions *install.Versions
 	return conflist, errors.Join(errs...)
 }
 
+// versionFindings explains an error of commonVersions. An older plugin is only a note, but one that the agent cannot
+// run may hold the network back for no reason.
+func versionFindings(err error) reconcile.Findings {
+	found := text.Findings(codes.CNIVersionLowered, "", err)
+	for i, f := range found {
+		found[i].Message = "a plugin limits the network's CNI versions, and STATUS and GC need 1.1.0: " + f.Message
+		if f.Level != reconcile.Advisory {
+			found[i].Level = reconcile.Note
+		}
+	}
+	return found
+}
+
 // containerd runs a plugin of the type loopback for each pod. The name belongs to the reference plugins, so ours is
 // only a fallback. It has its own installation record, because older agents would otherwise remove it, or fail to
 // uninstall after it was replaced.

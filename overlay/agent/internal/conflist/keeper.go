@@ -12,7 +12,6 @@ import (
 	"net/netip"
 	"path/filepath"
 	"slices"
-	"strings"
 	"sync/atomic"
 	"time"
 
@@ -40,14 +39,14 @@ type Keeper struct {
 	needed      []reconcile.Target
 	versions    *install.Versions
 
-	made           *rendering         // by the last call of Make; nil: it must render again
-	inspected      *inspection        // by the last call of Findings; nil: it must read the directories again
-	wanted         []byte             // by the last call of Set
-	kept           []byte             // our part of the present conflist; nil: not needed yet, or absent
-	versionsLogged string             // why the conflist lacks versions
-	portsIgnored   error              // why hostPort is ignored
-	full           reconcile.Findings // ranges without a free address, at the last refresh
-	missing        reconcile.Findings // missing plugins of our own entries, at the last refresh
+	made         *rendering         // by the last call of Make; nil: it must render again
+	inspected    *inspection        // by the last call of Findings; nil: it must read the directories again
+	wanted       []byte             // by the last call of Set
+	kept         []byte             // our part of the present conflist; nil: not needed yet, or absent
+	lowered      reconcile.Findings // why the conflist lacks versions
+	portsIgnored error              // why hostPort is ignored
+	full         reconcile.Findings // ranges without a free address, at the last refresh
+	missing      reconcile.Findings // missing plugins of our own entries, at the last refresh
 
 	usage atomic.Pointer[[]ipam.SetUsage]
 }
@@ -148,13 +147,8 @@ func (k *Keeper) Make(ctx context.Context, podCIDRs []netip.Prefix, mtu int, ser
 	if errors.Is(err, context.Canceled) {
 		return nil, err
 	}
-	mismatch := strings.Join(text.Causes(err), "\n")
-	if mismatch != k.versionsLogged && mismatch != "" {
-		k.log.Warn("the conflist lists the versions of CNI that all plugins speak; "+
-			"below 1.1.0 runtimes do not ask for the status of the network", "reason", mismatch)
-	}
 
-	k.versionsLogged = mismatch
+	k.lowered = versionFindings(err)
 	k.RenderErrors = nil
 	if err == nil {
 		k.made = &rendering{podCIDRs: podCIDRs, mtu: mtu, serve: serve, content: content}
@@ -225,7 +219,7 @@ func (k *Keeper) Findings(ctx context.Context, engine reconcile.Status) reconcil
 	}
 
 	k.missing = slices.Concat(k.inspected.own, k.loopbackFindings(engine))
-	found := slices.Concat(k.fullRanges(ctx, present), k.inspected.others, k.missing, k.ignoredLimits())
+	found := slices.Concat(k.fullRanges(ctx, present), k.inspected.others, k.missing, k.lowered, k.ignoredLimits())
 
 	before := k.portsIgnored
 	k.portsIgnored = k.IgnoredPorts()
