@@ -133,6 +133,12 @@ func TestCheckNamesEachCause(t *testing.T) {
 			"runtime", finding("runtime-directory", "-conf-dir", "/k3s/net.d"),
 			put("var/lib/rancher/k3s/agent/etc/containerd/config.toml", "plugins.cri.cni.conf_dir = '/k3s/net.d'"),
 		},
+		{
+			"runtime", finding("runtime-directory", "-bin-dir", "distribution: debian"), func(t *testing.T, h *host) {
+				h.flags = append(h.flags, h.pluginFlags(t)...)
+				h.put(t, "etc/containerd/config.toml", "plugins.cri.cni = {conf_dir = '/net.d', bin_dir = '/usr/lib/cni'}")
+			},
+		},
 		{"runtime", finding("loopback-missing", ""), func(t *testing.T, h *host) {
 			h.put(t, "etc/containerd/config.toml", "plugins.cri.cni = {conf_dir = '/net.d', bin_dir = '/bin'}")
 			require.NoError(t, os.Symlink(imageDir(t), h.path("bin")))

@@ -215,18 +215,18 @@ func (g *page) group(one group) {
 	}
 	g.heading(color, word, "%s on %s", one.Code, where)
 
-	var shown []string
+	var shown [][2]string // the same message may have another fix on another node
 	var fix string
 	for _, example := range one.Instances {
 		switch {
-		case slices.Contains(shown, example.Message):
+		case slices.Contains(shown, [2]string{example.Message, example.Fix}):
 			continue
 		case len(shown) == maxExamples:
 			g.line("  and more; see -o json")
 			return
 		}
 
-		shown = append(shown, example.Message)
+		shown = append(shown, [2]string{example.Message, example.Fix})
 		g.line("  %s", join(": ", example.Node, example.Message))
 		if example.Fix != "" && example.Fix != fix {
 			g.line("  fix: %s", example.Fix)

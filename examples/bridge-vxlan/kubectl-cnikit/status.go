@@ -20,6 +20,7 @@ const (
 	codePodNotStarted    = "pod-not-started"
 	codeStrandedPods     = "stranded-pods"
 	codeDNSUnavailable   = "dns-unavailable"
+	codeServiceFails     = "service-fails"
 	codePodToAPIFails    = "pod-to-api-fails"
 	codeNodeToPodFails   = "node-to-pod-fails"
 	codeNodeProblem      = "node-problem"
@@ -101,8 +102,7 @@ func (p *plugin) surveyNodes(ctx context.Context) (*report, error) {
 func (n *node) kubernetesFindings() (found []finding) {
 	if c := n.condition(); !n.Ready {
 		found = append(found, finding{
-			Level: levelNotReady, Code: codeNodeNotReady, Message: join(": ", c.Reason, c.Message),
-			Fix: "see docs/run/troubleshooting.md#a-node-is-not-ready",
+			Level: levelNotReady, Code: codeNodeNotReady, Message: join(": ", c.Reason, c.Message), Fix: n.notReadyFix(),
 		})
 	}
 
@@ -263,9 +263,10 @@ func (p *plugin) findStuckPods(ctx context.Context, r *report, namespace string)
 	}
 
 	for name, message := range stuck {
+		fix := findNode(r.Nodes, name).pluginDirectoryFix(message)
 		r.add(name, finding{
 			Level: level, Code: codePodNotStarted, Message: message,
-			Fix: "see docs/run/troubleshooting.md#a-pod-does-not-start",
+			Fix: cmp.Or(fix, "see docs/run/troubleshooting.md#a-pod-does-not-start"),
 		})
 	}
 	return err

@@ -163,6 +163,30 @@ func (t *testbed) tryServices(ctx context.Context, paths []*probe) {
 
 	t.try(ctx, probes, servicePatience)
 	t.report.Probes = append(t.report.Probes, probes...)
+
+	// The client's node translates a Service's IP, so a failure is that node's.
+	for _, s := range t.sites {
+		sent := filter(probes, func(one *probe) bool { return one.from == s })
+		if slices.ContainsFunc(sent, (*probe).failed) {
+			t.report.add(s.Name, serviceFinding(sent))
+		}
+	}
+}
+
+// serviceFinding explains the Service probes of one node, some of which have failed.
+func serviceFinding(probes []*probe) finding {
+	f := finding{
+		Level: levelNotReady, Code: codeServiceFails,
+		Message: "pods reach other pods directly, but not through Services",
+		Fix:     "check that kube-proxy or its replacement runs on this node, and read its log",
+	}
+
+	remote := filter(probes, func(one *probe) bool { return one.from != one.to })
+	if len(remote) > 0 && !slices.ContainsFunc(remote, (*probe).failed) {
+		f.Message = "Services fail only if client and backend are on the same node"
+		f.Fix = "if the node uses a bridge, load the module br_netfilter; otherwise read the log of its kube-proxy"
+	}
+	return f
 }
 
 // tryAPI probes the Service kubernetes from the nodes that have no fault so far. Unlike the test's own Services, it

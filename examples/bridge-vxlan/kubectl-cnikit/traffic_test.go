@@ -114,6 +114,23 @@ func TestEachKindOfProbeFindsItsFault(t *testing.T) {
 	}
 }
 
+func TestOnlyServicesFail(t *testing.T) {
+	for cause, onlyLocal := range map[string]bool{"kube-proxy": false, "br_netfilter": true} {
+		c := newCluster(3)
+		c.network = func(from, to string, a netip.AddrPort) *echoResult {
+			affected := from == to || !onlyLocal
+			if from == "node2" && affected && strings.HasPrefix(a.String(), "10.96.") {
+				return &echoResult{Error: "i/o timeout"}
+			}
+			return nil
+		}
+
+		code, text, _ := c.run(t.Context(), t, "test")
+		assert.Equal(t, exitFault, code)
+		assert.Regexp(t, `FAULT service-fails on node2 .*\n.*\n  fix: .*`+cause, text)
+	}
+}
+
 func TestPolicyMayTakeTime(t *testing.T) {
 	c, late := newCluster(1), 2
 	c.policyPatience = time.Hour

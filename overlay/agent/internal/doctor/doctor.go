@@ -188,10 +188,15 @@ func (d *Doctor) checkRuntime() {
 		if ours == "" || slices.ContainsFunc(theirs, isOurs) {
 			return nil
 		}
+
+		fix := "put that into the flag, or into hostPath of the volume"
+		if slices.Contains(theirs, "/usr/lib/cni") {
+			fix += " (with cnikit's chart, set distribution: debian)"
+		}
 		return reconcile.Findings{{
 			Code: codes.RuntimeDirectory, Subject: flag,
 			Message: fmt.Sprintf("%s=%s: the runtime uses %s (%s)", flag, ours, text.Cell(theirs), c.File),
-			Fix:     "put that into the flag, or into hostPath of the volume",
+			Fix:     fix,
 		}}
 	}
 	d.Check("runtime", fmt.Sprintf("uses %s and %s (%s)", text.Cell(c.ConfDirs), text.Cell(c.BinDirs), c.File),
