@@ -144,6 +144,36 @@ func TestAddNeedsReady(t *testing.T) {
 	require.NoError(t, err)
 }
 
+func TestOnlyTheFirstPodWaitsForTheAgent(t *testing.T) {
+	t.Parallel()
+	e, file := newExecutable(t), reportFile(t)
+	writes(`{"ready":true,"confirmSocket":"@agent"}`)(t, file)
+	c := e.config("name", "pods", "bridge", "cni0", "readyFile", file, "addNeedsReady", true)
+	add := func(name string) error {
+		_, err := e.run(t, invocation(cni.CommandAdd, newSpace(t, name), "eth0"), c)
+		return err
+	}
+
+	// Docker's container, another network's pod, and the leftover of a killed ADD.
+	e.IP("link add docker0 type bridge")
+	for name, setting := range map[string]string{
+		"veth1": "master docker0 up", "veth2": "alias cnikit:other:c:eth0 up", "veth3": "alias cnikit:pods:c:eth0",
+	} {
+		e.IP("link add in" + name + " up type veth peer name " + name)
+		e.IP("link set " + name + " " + setting)
+	}
+	requireCode(t, add("c1"), cni.CodeTryAgain, "first pod")
+	require.NoError(t, e.status(t, c))
+
+	// flannel's pods have no alias.
+	e.IP("link add cni0 type bridge")
+	e.IP("link set veth1 master cni0")
+	require.NoError(t, add("c2"))
+
+	e.IP("link delete veth1")
+	require.NoError(t, add("c3"))
+}
+
 // Only STATUS checks the overlay. A runtime without STATUS never does.
 func TestOthersIgnoreReportAndTunnel(t *testing.T) {
 	e, pod := newExecutable(t), newSpace(t, "c1")

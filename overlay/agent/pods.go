@@ -2,6 +2,7 @@ package agent
 
 import (
 	"cmp"
+	"context"
 	"fmt"
 	"net/netip"
 	"slices"
@@ -129,6 +130,23 @@ func (a *agent) pluginFindings(links []netif.Link) reconcile.Findings {
 	return nil
 }
 
+// hasPods reports whether a pod of the network runs on the node; if in doubt, one does.
+func (a *agent) hasPods(ctx context.Context) bool {
+	links, err := host.Snapshot(ctx)
+	bridge, _ := host.Named(links, a.files.UsedBridge()) // zero without one
+	return err != nil || slices.ContainsFunc(links, func(link netif.Link) bool {
+		return link.Paired() && isRunningPod(a.opts.Network, bridge, link)
+	})
+}
+
+// isRunningPod reports whether a link leads to a pod of the network. Other bridge plugins set no alias on their ports.
+func isRunningPod(network string, bridge, link netif.Link) bool {
+	_, ours := host.Owner(network, link)
+	unmarkedPort := link.Alias == "" && link.Master != 0 && link.Master == bridge.Index
+	isPod := ours || unmarkedPort
+	return isPod && link.Carrier
+}
+
 // strandedPods finds the running pods whose IPs are from a Pod CIDR that the node no longer has.
 type strandedPods struct {
 	subnets []netip.Prefix
@@ -151,15 +169,13 @@ func (s *strandedPods) findings(c conflist.Settings, subnets []netip.Prefix, lin
 			continue
 		}
 
-		owner, ours := host.Owner(c.Network, link)
-		unmarkedPort := link.Alias == "" && link.Master != 0 && link.Master == bridge.Index
-		isPod := ours || unmarkedPort
-		if !link.Carrier || !isPod {
+		if !isRunningPod(c.Network, bridge, link) {
 			continue
 		}
 
 		addrs := host.PodAddresses(link.Name)
 		if isStranded(addrs, subnets) {
+			owner, _ := netif.ParseOwner(link.Alias)
 			name := cmp.Or(names()[link.Name], owner.ContainerID, "a pod")
 			stranded = append(stranded, fmt.Sprintf("%s (%s at %s)", name, text.Cell(addrs), link.Name))
 		} else {

@@ -6,7 +6,6 @@ import (
 	"fmt"
 	"log/slog"
 	"maps"
-	"os"
 	"path/filepath"
 	"slices"
 	"strings"
@@ -122,8 +121,8 @@ func newAgent(ctx context.Context, o *options, dry bool) (*agent, error) {
 	cache.OnError = func(err error) { a.advise("cache", text.Findings(codes.CacheError, cache.Path, err)) }
 	cache.SourceDown = a.sourceDown
 	cache.EndGrace = endGrace
-	if !dry && o.Source != nil && a.hasJustBooted(ctx) {
-		cache.Wait = bootPatience
+	if !dry && o.Source != nil && !a.hasPods(ctx) {
+		cache.Wait = rejoinPatience
 	}
 
 	a.network, err = overlay.NewAgent(source, a.gatedBackend(ctx), overlay.RunOptions{
@@ -147,20 +146,9 @@ func newAgent(ctx context.Context, o *options, dry bool) (*agent, error) {
 	return a, nil
 }
 
-// bootPatience is how long a node without pods waits for a remote source before it uses the stored topology. The
-// machine may have rejoined with other Pod CIDRs, and after a boot the API server's Service takes a moment to work.
-const bootPatience = 10 * time.Second
-
-// hasJustBooted reports whether the host has neither a status file, nor the tunnel, nor pods.
-func (a *agent) hasJustBooted(ctx context.Context) bool {
-	if _, err := os.Lstat(a.opts.StatusFile); err == nil {
-		return false
-	}
-
-	links, err := host.Snapshot(ctx)
-	_, hasTunnel := host.Named(links, a.description.Device)
-	return err == nil && !hasTunnel && host.CountPods(a.opts.Network, links) == 0
-}
+// rejoinPatience is how long a node without pods waits for a remote source before it uses the stored topology. The
+// machine may have rejoined with other Pod CIDRs, and on a new node the API server's Service takes a moment to work.
+const rejoinPatience = 10 * time.Second
 
 // addTargets creates the filtered backend, and the targets for pod interfaces, rules, conflist and status file.
 func (a *agent) addTargets(ctx context.Context) (err error) {
@@ -279,6 +267,7 @@ func (a *agent) run(ctx context.Context) error {
 		return err
 	}
 	defer unlock()
+	defer a.closeReporter()
 
 	if err := a.prepare(ctx); err != nil {
 		return err

@@ -113,6 +113,12 @@ func (a *agent) updateStatus() {
 	a.reporter.Update(a.statusFacts())
 }
 
+func (a *agent) closeReporter() {
+	a.updating.Lock()
+	defer a.updating.Unlock()
+	a.reporter.Close()
+}
+
 // statusFacts collects the inputs of a status report.
 func (a *agent) statusFacts() status.Facts {
 	t := a.summary()

@@ -149,7 +149,7 @@ func (a *Attachment) Enter(ctx context.Context) (err error) {
 		return cni.Errorf(cni.CodeInvalidEnvironment, "CNI_CONTAINERID=%s: %w", a.Owner.ContainerID, err)
 	}
 	if a.AddNeedsReady {
-		if err := a.CheckReady(); err != nil {
+		if err := a.awaitReady(ctx); err != nil {
 			return cni.Errorf(cni.CodeTryAgain, "%w", err)
 		}
 	}

@@ -29,6 +29,8 @@ const (
 type report struct {
 	Ready  *bool  `json:"ready"`
 	Reason string `json:"reason"`
+
+	ConfirmSocket string `json:"confirmSocket"` // see isConfirmed
 }
 
 // ValidateReady refuses values that STATUS cannot use.
@@ -60,19 +62,25 @@ func (c Config) ValidateReady() error {
 // CheckReady reads the last report of the node agent, then checks the tunnel device: an
 // agent that has stopped cannot report that its tunnel is missing.
 func (a *Attachment) CheckReady() error {
+	_, err := a.readyReport()
+	return err
+}
+
+// readyReport is CheckReady, and also returns the report, which is zero without a ready file.
+func (a *Attachment) readyReport() (r report, _ error) {
 	if a.ReadyFile != "" {
-		if err := checkReport(a.ReadyFile); err != nil {
-			return err
+		if err := r.load(a.ReadyFile); err != nil {
+			return r, err
 		}
 	}
 	if a.TunnelDevice != "" {
-		return checkTunnel(a.Node, a.TunnelDevice)
+		return r, checkTunnel(a.Node, a.TunnelDevice)
 	}
-	return nil
+	return r, nil
 }
 
-// checkReport returns nil if the node agent's ready file says that it is ready, and otherwise an error for STATUS.
-func checkReport(file string) error {
+// load reads the node agent's ready file. Unless it says that the node is ready, load returns an error for STATUS.
+func (r *report) load(file string) error {
 	data, err := readReport(file)
 	if errors.Is(err, os.ErrNotExist) {
 		return fmt.Errorf("the node agent has not reported yet: %s does not exist; "+
@@ -83,8 +91,7 @@ func checkReport(file string) error {
 		return fmt.Errorf("the node agent's report cannot be read: %w; see whether the agent writes to that path", err)
 	}
 
-	var r report
-	if err := document.Unmarshal(data, &r); err != nil {
+	if err := document.Unmarshal(data, r); err != nil {
 		return malformedReportError(file, err.Error())
 	}
 

@@ -6,6 +6,7 @@ import (
 	"errors"
 	"fmt"
 	"log/slog"
+	"net"
 	"net/netip"
 	"path/filepath"
 	"reflect"
@@ -36,6 +37,9 @@ type Reporter struct {
 	last      atomic.Pointer[Report]
 	earlier   *Report         // of an earlier agent, until newer data arrives; nil: absent, or not ready
 	converged map[string]bool // targets that the reports show as converged
+
+	confirmed string        // the name of socket
+	socket    *net.UnixConn // nil: not bound
 
 	found reconcile.Findings // of the host, the backend and the features
 }
@@ -191,6 +195,7 @@ func (r *Reporter) addTargets(current *Report, s reconcile.Status) {
 // publish shares a report, logs a change of readiness, and sets the status file's desired content.
 func (r *Reporter) publish(current Report, before *Report) {
 	current.Version = version
+	r.confirm(&current)
 	r.Share(&current, before)
 	last := r.last.Swap(&current)
 

@@ -1,0 +1,95 @@
+package pair
+
+import (
+	"bufio"
+	"context"
+	"errors"
+	"net"
+	"os"
+	"strings"
+	"syscall"
+	"time"
+
+	"github.com/cnikit/cnikit/cni/netif"
+	"github.com/cnikit/cnikit/internal/wait"
+)
+
+// A node without pods may have been reset, and have joined again with other Pod CIDRs. That leaves the conflist and the
+// agent's report in place, so the first pod needs a running agent to confirm them.
+
+// agentPatience is how long the first pod waits. It covers a restart of the agent.
+const agentPatience = 5 * time.Second
+
+// awaitReady is [Attachment.CheckReady] for an ADD.
+func (a *Attachment) awaitReady(ctx context.Context) error {
+	r, err := a.readyReport()
+	if err != nil {
+		return err
+	}
+	if r.isConfirmed() || a.hasPods() {
+		return nil
+	}
+
+	ctx, cancel := context.WithTimeout(ctx, agentPatience)
+	defer cancel()
+
+	// Don't read the report again: a newer one may be for other Pod CIDRs than the configuration of this ADD.
+	for wait.Sleep(ctx, 50*time.Millisecond) {
+		if r.isConfirmed() {
+			return nil
+		}
+	}
+	return errors.New("the first pod on a node waits for the node agent to confirm the node's Pod CIDRs; " +
+		"if this lasts, check that the agent runs on this node, and read its log")
+}
+
+// isConfirmed reports whether a running agent stands behind the report. One that names no socket needs no agent.
+func (r report) isConfirmed() bool {
+	if r.ConfirmSocket == "" {
+		return true
+	}
+
+	conn, err := net.DialUnix("unixgram", nil, &net.UnixAddr{Name: r.ConfirmSocket})
+	if err != nil {
+		return !errors.Is(err, syscall.ECONNREFUSED) // a denial by SELinux, for instance, must not stop all pods
+	}
+	_ = conn.Close()
+	return true
+}
+
+// hasPods reports whether a pod of the network runs on the node; if in doubt, one does. It reads the names of links
+// from procfs and stops at the first pod, because a netlink dump takes milliseconds on a full node.
+func (a *Attachment) hasPods() bool {
+	links, err := os.Open("/proc/thread-self/net/dev")
+	if err != nil {
+		return true
+	}
+	defer links.Close() //nolint:errcheck // nothing was written
+
+	lines := bufio.NewScanner(links)
+	for lines.Scan() {
+		name, _, _ := strings.Cut(strings.TrimSpace(lines.Text()), ":")
+		if strings.HasPrefix(name, "veth") && a.leadsToPod(name) {
+			return true
+		}
+	}
+	return lines.Err() != nil
+}
+
+// leadsToPod reports whether a link belongs to a running pod of the network. The bridge's ports count even without our
+// alias, which flannel's pods lack during a migration.
+func (a *Attachment) leadsToPod(name string) bool {
+	link, err := a.Node.Link(name)
+	if err != nil || !link.Carrier {
+		return false
+	}
+	if owner, ok := netif.ParseOwner(link.Alias); ok {
+		return owner.Network == a.Owner.Network
+	}
+	if link.Master == 0 {
+		return false
+	}
+
+	bridge, err := a.Node.LinkByIndex(link.Master)
+	return err == nil && bridge.Name == a.Bridge
+}

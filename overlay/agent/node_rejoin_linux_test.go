@@ -1,0 +1,74 @@
+package agent_test
+
+import (
+	"testing"
+	"time"
+
+	"github.com/stretchr/testify/require"
+
+	"github.com/cnikit/cnikit/cni"
+	"github.com/cnikit/cnikit/cni/chain"
+	"github.com/cnikit/cnikit/internal/test/rig"
+)
+
+// newResetHost returns a host as "kubeadm reset" leaves it: without pods and agent, but with all files and devices.
+func newResetHost(t *testing.T) (*host, *apiServer) {
+	h := newHost(t)
+	api := newAPIServer(t, h, nodeA())
+	h.flags = append(h.flags, h.pluginFlags(t)...)
+	h.startOn(t, api)
+	h.status(t, isSettled)
+	awaitFile(t, h.path("leases", ".cnikit-topology-cnikit"))
+
+	require.NoError(t, h.addPod(t, "former").del(t))
+	h.kill(t)
+	return h, api
+}
+
+func (p *pod) requireTryAgain(t *testing.T, when string) {
+	t.Helper()
+	err := p.add(t)
+	require.Error(t, err, when)
+	require.Equal(t, cni.CodeTryAgain, cni.AsError(err).Code, when)
+}
+
+func TestTheFirstPodAfterARejoinGetsTheNewPodCIDR(t *testing.T) {
+	long(t)
+	h, api := newResetHost(t)
+	api.put(recreated())
+
+	early := h.newPod(t, "early")
+	early.requireTryAgain(t, "without an agent")
+	require.NoError(t, h.runtimeStatus(t), "the Node stays ready")
+
+	// This ADD has read the former conflist, so the agent's return must not let it pass.
+	err := h.runtime(t, func(r chain.Runner, former *chain.List) error {
+		h.startOn(t, api)
+		_, err := r.Add(t.Context(), former, early.attachment())
+		return err
+	})
+	require.Error(t, err)
+
+	h.status(t, func(r report) bool { return r.Ready && r.PodCIDRs[0].String() == "10.244.7.0/24" })
+	require.NoError(t, early.add(t))
+	require.Equal(t, "10.244.7.2", early.ips[0].String())
+}
+
+func TestAnEmptyNodeAsksTheAPIServerBeforeItsStoredTopology(t *testing.T) {
+	long(t)
+	h, api := newResetHost(t)
+	h.do(t, "iptables -A INPUT -p tcp -j REJECT")
+	started := time.Now()
+	h.startOn(t, api)
+
+	first := h.newPod(t, "first")
+	rig.Retry(t, "the first pod starts", func() error {
+		require.NoError(t, h.runtimeStatus(t), "the Node stays ready")
+		return first.add(t)
+	})
+	require.Greater(t, time.Since(started), 10*time.Second, "the documented patience")
+	require.NotContains(t, h.log(), "not ready")
+
+	h.kill(t)
+	h.addPod(t, "second").reach(t, first.ips[0])
+}
