@@ -12,6 +12,8 @@ func TestWithPTP(t *testing.T) {
 	for name, test := range map[string]func(*testing.T){
 		"damage":              TestDamageIsRepairedOrReported,
 		"new Pod CIDRs":       TestNodeIsRecreatedWithOtherPodCIDRs,
+		"rejoin":              TestTheFirstPodAfterARejoinGetsTheNewPodCIDR,
+		"empty node":          TestAnEmptyNodeAsksTheAPIServerBeforeItsStoredTopology,
 		"MTU":                 TestRunningPodsFollowTheMTU,
 		"kills":               TestKillsDuringChurnLoseNoPacket,
 		"boot":                TestANodeBootsWhileTheAPIServerHangs,
@@ -77,10 +79,17 @@ func TestPodsOfTheFormerPluginAreReported(t *testing.T) {
 	h.start(t, flags...)
 	h.warned(t, finding("mixed-plugins", "", "cnikit-ptp"))
 	fileShows(t, h.conflist(), "cnikit-bridge", 1)
-	h.runPod(t, "new")
+	bridged := h.runPod(t, "new")
 	require.NoError(t, old.ns.Remove())
 	h.stop(t)
 
 	h.start(t, append(flags, "-plugin=ptp")...)
-	h.warned(t, finding("former-bridge", "cni0"))
+	h.warned(t, finding("former-bridge", "cni0", "former plugin"))
+
+	// Once it is empty, our own bridge does no harm.
+	h.awaitConflist(t, "cnikit-ptp", true)
+	require.NoError(t, bridged.del(t))
+	requireFinding(t, h.warned(t).NoteFindings, finding("former-bridge", "cni0"))
+	h.addPod(t, "one").reach(t, h.addPod(t, "other").ips[0])
+	h.check(t, exitOK)
 }

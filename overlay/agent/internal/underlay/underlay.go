@@ -13,6 +13,7 @@ import (
 	"slices"
 	"sync/atomic"
 
+	"github.com/cnikit/cnikit/cni/bridge"
 	"github.com/cnikit/cnikit/cni/install"
 	"github.com/cnikit/cnikit/cni/netif"
 	"github.com/cnikit/cnikit/internal/codes"
@@ -295,8 +296,8 @@ func isHostNetwork(p netip.Prefix) bool {
 // the tracker resolves the conflict.
 func (o *Observer) existingCIDRs(ns *netif.Namespace) []netip.Prefix {
 	existing := slices.Clone(o.Inherited)
-	if bridge, err := ns.Named(o.Bridge).Addresses(); err == nil {
-		for _, p := range bridge {
+	if gateways, err := ns.Named(o.Bridge).Addresses(); err == nil {
+		for _, p := range gateways {
 			existing = append(existing, p.Masked())
 		}
 	}
@@ -338,17 +339,33 @@ func (o *Observer) assignedCIDRs() (cidrs []netip.Prefix) {
 	return cidrs
 }
 
-// FormerBridges returns a warning for each bridge of an earlier pod network.
+// FormerBridges returns a finding for each bridge of an earlier pod network or plugin.
 func (o *Observer) FormerBridges(links []netif.Link) (found reconcile.Findings) {
 	for _, link := range links {
 		if o.isFormerBridge(link, links) {
-			found = append(found, reconcile.Finding{
-				Code: codes.FormerBridge, Subject: link.Name,
-				Message: fmt.Sprintf("%s: is the bridge of another network with this node's Pod CIDR, "+
-					"and its pods do not reach the pods of %s", link.Name, cmp.Or(o.Bridge, "the present plugin")),
-				Fix: "create them again, then run ip link delete " + link.Name,
-			})
+			found = append(found, o.formerBridgeFinding(link, links))
 		}
 	}
 	return found
+}
+
+func (o *Observer) formerBridgeFinding(link netif.Link, all []netif.Link) reconcile.Finding {
+	f := reconcile.Finding{Code: codes.FormerBridge, Subject: link.Name}
+	ours := link.Alias == bridge.Mark
+	hasPods := slices.ContainsFunc(all, func(port netif.Link) bool { return port.Master == link.Index })
+	if ours && !hasPods {
+		f.Level = reconcile.Note
+		f.Message = link.Name + ": this network no longer uses the bridge, and no pods are left on it"
+		f.Fix = "run ip link delete " + link.Name + ", or let the next reboot remove it"
+		return f
+	}
+
+	owner := "another network with this node's Pod CIDR"
+	if ours {
+		owner = "this network's former plugin configuration"
+	}
+	f.Message = fmt.Sprintf("%s: is the bridge of %s, and its pods do not reach the pods of %s",
+		link.Name, owner, cmp.Or(o.Bridge, "the present plugin"))
+	f.Fix = "create them again, then run ip link delete " + link.Name
+	return f
 }
