@@ -3,6 +3,7 @@ package repair
 import (
 	"cmp"
 	"context"
+	"errors"
 	"fmt"
 	"net/netip"
 	"slices"
@@ -30,6 +31,10 @@ type Config struct {
 // A Keeper repairs the node's interfaces of one network. It works on the network namespace of the process, and
 // is safe for concurrent use.
 type Keeper struct {
+	// PodNames returns the names of pods by their host-side links, for messages. Without it, or for other links, they
+	// show the pod's IP. Set it before the targets run.
+	PodNames func() map[string]string
+
 	config   Config
 	gateways *gateways
 	store    bridgeStore
@@ -50,7 +55,7 @@ type Keeper struct {
 func NewKeeper(c Config) *Keeper {
 	store := bridgeStore{c.Bridge, c.Network}
 	k := &Keeper{config: c, gateways: newGateways(c.Bridge), store: store, bridge: newBridge(store)}
-	k.podMTU = newPodMTU(c.Bridge, c.Network, &k.marksPorts)
+	k.podMTU = newPodMTU(mtuStore{c.Bridge, c.Network, &k.marksPorts, k.namePods})
 	k.routed = newRoutedPods(c.Network)
 	return k
 }
@@ -194,7 +199,14 @@ func (k *Keeper) bridgeFindings(ctx context.Context) reconcile.Findings {
 		return nil // the targets report the cause
 	}
 	defer host.Close()
-	return k.store.findings(ctx, host, *want)
+
+	// Another network's bridge lacks our gateways too, but it has to go instead of being repaired.
+	found := k.store.findings(ctx, host, *want)
+	var inUse reconcile.Finding
+	if len(found) > 0 && errors.As(k.Obstacles(), &inUse) {
+		return reconcile.Findings{inUse}
+	}
+	return found
 }
 
 // Obstacles is a preflight check. It returns a [reconcile.Finding] if another program created the bridge and gave it

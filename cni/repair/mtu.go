@@ -7,6 +7,7 @@ import (
 	"fmt"
 	"io/fs"
 	"path/filepath"
+	"slices"
 	"strings"
 	"sync/atomic"
 
@@ -18,8 +19,8 @@ import (
 // newPodMTU returns the target that gives running pods the MTU of the conflist. A bridge drops a
 // packet that is too large for a port without an ICMP error, so all pods of a node must have the
 // same MTU. The only key is the name of the bridge, or of a network without one.
-func newPodMTU(bridge, network string, marked *atomic.Bool) *reconcile.Table[string, mtuRange] {
-	return reconcile.NewTable("MTU of pods", mtuStore{bridge, network, marked}, reconcile.TableOptions[string, mtuRange]{
+func newPodMTU(store mtuStore) *reconcile.Table[string, mtuRange] {
+	return reconcile.NewTable("MTU of pods", store, reconcile.TableOptions[string, mtuRange]{
 		Phase: phase,
 		Equal: func(desired, observed mtuRange) bool {
 			if observed.wanted { // both ranges are desired ones
@@ -48,6 +49,7 @@ func (r mtuRange) String() string {
 type mtuStore struct {
 	bridge, network string
 	marked          *atomic.Bool // the conflist's plugin sets an alias on its ports
+	namePods        func(host *netif.Namespace, links []string) string
 }
 
 // Observe implements [reconcile.Store].
@@ -136,7 +138,7 @@ func (s mtuStore) Apply(ctx context.Context, _ string, want mtuRange, _ *mtuRang
 			left = append(left, pod.Name)
 		}
 	}
-	wrong := len(left)
+	wrong := left
 
 	// Runtimes bind-mount the pods' namespaces. A container with hostPID reaches the mounts through PID 1.
 	patterns := []string{"/run/netns/*", "/var/run/netns/*", "/proc/1/root/run/netns/*", "/proc/[0-9]*/ns/net"}
@@ -151,18 +153,44 @@ func (s mtuStore) Apply(ctx context.Context, _ string, want mtuRange, _ *mtuRang
 	}
 
 	if errors.Is(err, fs.ErrPermission) { // one message instead of one for each pod
-		return fmt.Errorf("%d pods do not have the MTU %d, and the agent cannot enter their namespaces: %w; "+
+		return fmt.Errorf("some pods (%s) do not have the MTU %d, and the agent cannot enter their namespaces: %w; "+
 			"create them again, or give the agent CAP_SYS_ADMIN (with cnikit's manifests: the value or component namespaces)",
-			wrong, want.max, fs.ErrPermission)
+			s.namePods(host, wrong), want.max, fs.ErrPermission)
 	}
 	if len(left) > 0 {
 		err = errors.Join(err,
-			fmt.Errorf("%d pods, such as the pod at %s, do not have the MTU %d, and their namespaces are not visible; "+
+			fmt.Errorf("some pods (%s) do not have the MTU %d, and their namespaces are not visible; "+
 				"create them again, or restart the agent's pod if it has CAP_SYS_ADMIN, "+
 				"or give it that capability and /var/run/netns with mount propagation "+
-				"(with cnikit's manifests: the value or component namespaces)", len(left), left[0], want.max))
+				"(with cnikit's manifests: the value or component namespaces)", s.namePods(host, left), want.max))
 	}
 	return err
+}
+
+// maxNamedPods limits the length of a message.
+const maxNamedPods = 20
+
+// namePods lists the pods behind links in the terms of "kubectl get pods -o wide".
+func (k *Keeper) namePods(host *netif.Namespace, links []string) string {
+	var known map[string]string
+	if k.PodNames != nil {
+		known = k.PodNames()
+	}
+
+	var names []string
+	for _, link := range links[:min(len(links), maxNamedPods)] {
+		fallback := "the pod at " + link
+		if addrs, _ := host.PeerAddresses(link); len(addrs) > 0 { // the pod may have been deleted
+			fallback = addrs[0].String()
+		}
+		names = append(names, cmp.Or(known[link], fallback))
+	}
+	slices.Sort(names)
+
+	if rest := len(links) - len(names); rest > 0 {
+		names = append(names, fmt.Sprintf("and %d more", rest))
+	}
+	return strings.Join(names, ", ")
 }
 
 // Delete implements [reconcile.Store]. The key is always desired.

@@ -25,11 +25,24 @@ func TestAPodThatTheAgentCannotEnterIsReportedAndKept(t *testing.T) {
 	h.launch(t, h.node.Logged(t, cnitest.Tool(t, "unshare"), slices.Concat(container, agent)...))
 
 	h.do(t, "ip link set eth0 mtu 1400")
-	h.warned(t, finding("target-failing", "MTU of pods", "1350", "cannot enter", "CAP_SYS_ADMIN"))
+	h.warned(t, finding("target-failing", "MTU of pods", "1350", "cannot enter", "CAP_SYS_ADMIN", pod.ips[0].String()))
 	h.serves(t, "/readyz", "200")
 	h.addPod(t, "new").reach(t, pod.ips[0])
 	require.Len(t, h.leases(t), 4)
 
 	require.NoError(t, pod.del(t))
 	h.unwarned(t)
+}
+
+func TestTheMTUWarningNamesThePods(t *testing.T) {
+	cnitest.NeedRoot(t)
+	t.Parallel()
+	h := newHost(t, nodeA())
+	h.start(t, h.pluginFlags(t, "-serve=notices")...)
+	h.awaitPlugins(t)
+	h.addAsKubelet(t, "web")
+	h.addAsKubelet(t, "db")
+
+	h.do(t, "ip link set eth0 mtu 1400")
+	h.warned(t, finding("target-failing", "MTU of pods", "shop/db, shop/web"))
 }

@@ -159,6 +159,7 @@ func (a *agent) addTargets(ctx context.Context) (err error) {
 	a.description = a.backend.Describe()
 
 	a.pods = repair.NewKeeper(repair.Config{Network: o.Network, Bridge: o.files.UsedBridge()})
+	a.pods.PodNames = func() map[string]string { return podNames(o.files) }
 	if a.rules, err = o.newRulesKeeper(); err != nil {
 		return err
 	}
