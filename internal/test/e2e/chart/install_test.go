@@ -158,7 +158,7 @@ func (s tools) undo(former *appsv1.DaemonSet) {
 // of the old revision it has to remove.
 func (s tools) testApplyAfterUndo() {
 	current := s.read("cnikit.yaml")
-	for _, commit := range []string{"e52adee288", "515930f15a", "4992cb1f42", "891295216a"} {
+	for _, commit := range []string{"e52adee288", "515930f15a", "4992cb1f42", "891295216a", "11ec3462ba"} {
 		s.apply(s.released(commit))
 		former := s.agents()
 		s.apply(current)
