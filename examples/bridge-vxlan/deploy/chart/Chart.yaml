@@ -1,6 +1,6 @@
 apiVersion: v2
 name: cnikit
-description: A pod network of a bridge on each node and VXLAN between the nodes, with NetworkPolicy
+description: A pod network with bridged or routed pods, VXLAN between the nodes, and NetworkPolicy
 home: https://github.com/cnikit/cnikit
 type: application
 # A release sets both versions. appVersion is the default tag of the image.
