@@ -87,3 +87,15 @@ func TestTheFirstConflistWaitsForTheSourceFilter(t *testing.T) {
 	require.NoError(t, owner.Wait())
 	require.Empty(t, h.restart(t).Warnings)
 }
+
+// On a direct route, kube-proxy masquerades to the node's IP, which is outside the pod range.
+func TestTrustingOnlyThePodRangeIsAFaultWithDirectRoutes(t *testing.T) {
+	t.Parallel()
+	h := newHost(t, nodeA(), nodeB())
+	h.do(t, "iptables -A FORWARD -m conntrack --ctstate ESTABLISHED -j ACCEPT",
+		"iptables -A FORWARD -s 10.244.0.0/16 -j ACCEPT", "iptables -A FORWARD -j REJECT")
+
+	h.check(t, exitOK, h.fileFlags()...).has(t, "note", "firewall", finding("firewall-drops-pods", "", "bound"))
+	direct := h.check(t, exitFindings, append(h.fileFlags(), "-direct=same-link")...)
+	direct.has(t, "fail", "firewall", finding("firewall-drops-pods", "", "NodePort"))
+}

@@ -393,7 +393,7 @@ func (p *paths) addPeers(own netip.Prefix, link string, peers []overlay.Peer) {
 	fromHosts := firewall.Packet{In: link, Out: p.pods, Peers: hosts, Dst: pod}
 	switch {
 	case link != p.tunnel || !p.tunnelAddresses:
-		p.add("from the addresses of other nodes to pods", fromHosts)
+		p.add("from the addresses of other nodes to pods (such as NodePort connections that they masquerade)", fromHosts)
 	case !p.translated:
 		p.add(fromBoundSockets, fromHosts)
 	}
