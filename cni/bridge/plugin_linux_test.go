@@ -5,6 +5,7 @@ import (
 	"os"
 	"path/filepath"
 	"testing"
+	"time"
 
 	"github.com/stretchr/testify/require"
 	"golang.org/x/sys/unix"
@@ -172,6 +173,18 @@ func TestOnlyTheFirstPodWaitsForTheAgent(t *testing.T) {
 
 	e.IP("link delete veth1")
 	require.NoError(t, add("c3"))
+}
+
+// The report of the former Node is still there when an ADD with the new conflist begins.
+func TestTheFirstPodFollowsAReportOfItsOwnPodCIDRs(t *testing.T) {
+	t.Parallel()
+	e, pod, file := newExecutable(t), newSpace(t, "c1"), reportFile(t)
+	writes(`{"ready":true,"confirmSocket":"@former","podCIDRs":["10.9.0.0/24"]}`)(t, file)
+	writes(`{"ready":true,"podCIDRs":["10.1.0.0/24","fd00:1::/64"]}`)(t, file+".new")
+	defer time.AfterFunc(500*time.Millisecond, func() { _ = os.Rename(file+".new", file) }).Stop()
+
+	_, err := e.run(t, invocation(cni.CommandAdd, pod, "eth0"), e.config("readyFile", file, "addNeedsReady", true))
+	require.NoError(t, err)
 }
 
 // Only STATUS checks the overlay. A runtime without STATUS never does.

@@ -182,13 +182,13 @@ func TestUninstallGivesWayToAPodThatIsBeingAttached(t *testing.T) {
 	long(t)
 	h := newHost(t, nodeA())
 	h.startReady(t, h.pluginFlags(t)...)
-	h.stop(t)
 
 	unlock := h.lock(t) // ADD waits before it makes an interface
 	late := h.newPod(t, "late")
 	added := make(chan error, 1)
 	go func() { added <- late.add(t) }()
 	awaitFile(t, h.path("leases", "cnikit", "10.244.1.2"))
+	h.stop(t) // the first pod has needed the agent until here
 	before := h.state(t)
 
 	done := make(chan string, 1)

@@ -2,10 +2,13 @@ package pair
 
 import (
 	"bufio"
+	"bytes"
 	"context"
+	"encoding/json"
 	"errors"
 	"net"
 	"os"
+	"slices"
 	"strings"
 	"syscall"
 	"time"
@@ -33,10 +36,14 @@ func (a *Attachment) awaitReady(ctx context.Context) error {
 	ctx, cancel := context.WithTimeout(ctx, agentPatience)
 	defer cancel()
 
-	// Don't read the report again: a newer one may be for other Pod CIDRs than the configuration of this ADD.
 	for wait.Sleep(ctx, 50*time.Millisecond) {
 		if r.isConfirmed() {
 			return nil
+		}
+
+		// The agent writes a new conflist before its report. This ADD may have the new one, or still the old.
+		if newer, err := a.readyReport(); err == nil && newer.describes(a.raw) {
+			r = newer
 		}
 	}
 	return errors.New("the first pod on a node waits for the node agent to confirm the node's Pod CIDRs; " +
@@ -55,6 +62,15 @@ func (r report) isConfirmed() bool {
 	}
 	_ = conn.Close()
 	return true
+}
+
+// describes reports whether a configuration has the Pod CIDRs of the report.
+func (r report) describes(config []byte) bool {
+	var quoted []json.RawMessage
+	_ = json.Unmarshal(r.PodCIDRs, &quoted) // another agent may use the key differently
+
+	lacks := func(cidr json.RawMessage) bool { return !bytes.Contains(config, cidr) }
+	return len(quoted) > 0 && !slices.ContainsFunc(quoted, lacks)
 }
 
 // hasPods reports whether a pod of the network runs on the node; if in doubt, one does. It reads the names of links

@@ -1,6 +1,7 @@
 package pair
 
 import (
+	"encoding/json"
 	"errors"
 	"fmt"
 	"io"
@@ -30,7 +31,9 @@ type report struct {
 	Ready  *bool  `json:"ready"`
 	Reason string `json:"reason"`
 
-	ConfirmSocket string `json:"confirmSocket"` // see isConfirmed
+	// Only the first pod on a node needs these.
+	ConfirmSocket string          `json:"confirmSocket"`
+	PodCIDRs      json.RawMessage `json:"podCIDRs"`
 }
 
 // ValidateReady refuses values that STATUS cannot use.
