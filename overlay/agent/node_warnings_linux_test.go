@@ -142,15 +142,15 @@ func TestPluginsThatATemplateNeedsAreReportedWhenTheyAreNotThere(t *testing.T) {
 	h := newHost(t, nodeA())
 	h.put(t, "template", `{"cniVersion":"1.0.0","name":{{json .Name}},"plugins":[
 		{"type":"bridge","ipam":{"type":"host-local"}},{"type":"cnikit-bridge"},{"type":"bridge"}]}`)
-	require.NoError(t, os.MkdirAll(h.path("bin"), 0o755))
-	require.NoError(t, os.WriteFile(h.path("bin", "bridge"), nil, 0o644)) // not executable
+	h.putPlugin(t, "bridge", allVersions)
+	require.NoError(t, os.Chmod(h.path("bin", "bridge"), 0o644)) // not executable
 	h.start(t, h.pluginFlags(t,
 		"-conflist-template", h.path("template"), "-resync", "50ms")...)
 	missing := func(names string) cause { return finding("plugin-missing", h.conflist(), " needs "+names+", not in ") }
 	h.warned(t, missing("bridge, host-local"))
 	require.NoError(t, os.Chmod(h.path("bin", "bridge"), 0o755))
 	warning := h.warned(t, missing("host-local")).Warnings[0]
-	require.NoError(t, os.WriteFile(h.path("bin", "host-local"), nil, 0o755))
+	h.putPlugin(t, "host-local", allVersions)
 	h.unwarned(t)
 	assert.Contains(t, h.log(), warning)
 }

@@ -310,12 +310,18 @@ func (s Settings) commonVersions(ctx context.Context, versions *install.Versions
 
 // versionFindings explains an error of commonVersions. An older plugin is only a note, but one that the agent cannot
 // run may hold the network back for no reason.
-func versionFindings(err error) reconcile.Findings {
-	found := text.Findings(codes.CNIVersionLowered, "", err)
-	for i, f := range found {
-		found[i].Message = "a plugin limits the network's CNI versions, and STATUS and GC need 1.1.0: " + f.Message
-		if f.Level != reconcile.Advisory {
-			found[i].Level = reconcile.Note
+func versionFindings(err error) (found reconcile.Findings) {
+	for _, cause := range text.Flatten(err) {
+		f := text.Findings(codes.CNIVersionLowered, "", cause)[0]
+		f.Message = "a plugin limits the network's CNI versions, and STATUS and GC need 1.1.0: " + f.Message
+
+		switch {
+		case errors.Is(cause, cni.ErrPluginNotFound): // missing plugins have a warning of their own
+		case f.Level == reconcile.Advisory:
+			found = append(found, f)
+		case !errors.Is(cause, fs.ErrNotExist):
+			f.Level = reconcile.Note
+			found = append(found, f)
 		}
 	}
 	return found
