@@ -151,7 +151,7 @@ unit: ## Run the tests that need no root.
 AREAS    := cnitest cni datapath overlay agent rest
 HOST     := $(AREAS) extension
 GUESTS   := $(addprefix oldest-,$(AREAS:agent=agent-1 agent-2)) middle-datapath flowtable bare arm64
-CLUSTERS := e2e kubernetes policy outages procedures flannel generated kubectl release
+CLUSTERS := e2e kubernetes policy outages procedures flannel generated kubectl kind release
 SOAK     := $(HOST) $(GUESTS) $(CLUSTERS) newest fuzz peers conformance
 
 # $(call except,PACKAGES,OTHERS) lists packages.
@@ -204,7 +204,7 @@ soak: $(SOAK:%=soak-%) ## Run every test at full size (SOAK_SCALE=20); make soak
 soak-parts: ## List the parts of soak.
 	@echo $(SOAK)
 
-$(filter-out soak-release,$(SOAK:%=soak-%)): setup-soak
+$(filter-out soak-kind soak-release,$(SOAK:%=soak-%)): setup-soak
 $(HOST:%=soak-%):
 	CNIKIT_SCALE=$(SOAK_SCALE) CGO_ENABLED=1 GORACE=atexit_sleep_ms=0 timeout 1h $(GO) test $(RACE) -count=1 -parallel 4 -timeout 1h $(TESTFLAGS) $(PACKAGES)
 soak-arm64: setup-arm64
@@ -243,6 +243,11 @@ soak-generated: components
 	CNIKIT_SCALE=2 $(GO) test -C internal/test/e2e -v -count=1 -timeout 1h -run '^Test(Generated|DropIn)' $(TESTFLAGS) .
 soak-kubectl: components
 	CNIKIT_SCALE=2 $(GO) test -C internal/test/e2e -v -count=1 -timeout 1h -run '^TestKubectl$$' $(TESTFLAGS) .
+soak-kind: SANDBOX = $(shell docker info &>/dev/null || podman info &>/dev/null || echo scripts/kind/sandbox.sh run)
+soak-kind: # "make image" fetches the release's Go before the sandbox cuts off the network
+	@scripts/setup.sh $(if $(SANDBOX),sandbox,kind)
+	$(if $(SANDBOX),$(MAKE) image REGISTRY= ARCH=$$($(GO) env GOARCH))
+	CNIKIT_SCALE=2 $(SANDBOX) $(GO) test -C internal/test/e2e -v -count=1 -timeout 1h -run '^TestKind$$' $(TESTFLAGS) .
 soak-release: components # of the last commit
 	@scripts/setup.sh image
 	timeout 40m scripts/reproduce.sh

@@ -8,6 +8,8 @@
 #	                               guest: the emulator and the kernel of the guest tier
 #	                               arm64: the emulator for arm64 guests
 #	                               image: buildah, for the Dockerfile
+#	                               kind: kind, kubectl and helm, beside Docker or podman
+#	                               sandbox: instead of those, what scripts/kind/sandbox.sh needs
 set -euo pipefail
 cd "$(dirname "$0")/.."
 
@@ -50,13 +52,20 @@ for tier; do
 		modules+=(internal/test/cilium/go.mod internal/tools/{charts,release}/go.mod internal/test/e2e/go.mod internal/test/e2e/*/go.mod)
 		helm=yes
 		;;
+	kind) needed+=(kind:kind kubectl:kubernetes-client) helm=yes ;;
+	sandbox) # nothing can be downloaded in it
+		command -v micromamba >/dev/null || die "missing: a running Docker or podman, or micromamba to do without them"
+		needed+=(debootstrap:debootstrap nsenter:util-linux pgrep:procps)
+		modules+=(internal/test/e2e/go.mod internal/tools/release/{,pins/}go.mod)
+		helm=yes
+		;;
 	rules) rules=yes ;;
 	arm64) needed+=(qemu-system-aarch64:qemu-system-arm) ;;
 	image) needed+=(buildah:buildah busybox:busybox-static) ;;
 	guest) # amd64 alone; elsewhere its tests report that
 		[ "$(uname -m)" != x86_64 ] || guests=yes needed+=(qemu-system-x86_64:qemu-system-x86 xz:xz-utils depmod:kmod busybox:busybox-static)
 		;;
-	*) die "unknown tier $tier: leave it out, or use test, e2e, rules, guest, arm64 or image" ;;
+	*) die "unknown tier $tier: leave it out, or use test, e2e, rules, guest, arm64, image, kind or sandbox" ;;
 	esac
 done
 

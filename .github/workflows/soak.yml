@@ -53,5 +53,6 @@ jobs:
       - uses: ./.github/actions/run
         with:
           cache: lab tests # as in ci.yml
-          kernels: 5.10 6.1 6.12 6.18 newest ${{ matrix.part == 'arm64' && '6.12-arm64' || '' }}
+          # The part kind uses the runner's Docker, kind and kubectl, and no guests.
+          kernels: ${{ matrix.part != 'kind' && '5.10 6.1 6.12 6.18 newest' || '' }}${{ matrix.part == 'arm64' && ' 6.12-arm64' || '' }}
           command: make soak-${{ matrix.part }}

@@ -142,7 +142,11 @@ func (o *operator) shell(t *testing.T, script string) string {
 }
 
 func (o *operator) execute(t *testing.T, script string) (string, error) {
-	ctx, cancel := context.WithTimeout(t.Context(), blockPatience)
+	return o.executeContext(t.Context(), script)
+}
+
+func (o *operator) executeContext(ctx context.Context, script string) (string, error) {
+	ctx, cancel := context.WithTimeout(ctx, blockPatience)
 	defer cancel()
 	cmd := exec.CommandContext(ctx, "bash", "-euo", "pipefail", "-c", script)
 	cmd.Dir, cmd.WaitDelay = o.dir, time.Second

@@ -237,18 +237,22 @@ func (o *operator) removeWithHelm(t *testing.T) {
 	o.requireRemoved(t)
 }
 
+// These scripts print what an uninstall has left behind.
+const (
+	remainsInAPI = `objects=$(kubectl get -A -o name daemonsets,pods,jobs,serviceaccounts,configmaps,secrets,crds,roles,\
+rolebindings,clusterroles,clusterrolebindings,flowschemas,\
+validatingadmissionpolicies,validatingadmissionpolicybindings)
+		nodes=$(kubectl get nodes -o jsonpath='{..annotations} {..conditions[*].type} {..unschedulable}')
+		printf '%s\n' "$objects" "$nodes" | grep -E 'cnikit|NetworkUnavailable| true$' || true`
+	remainsOnNode = `(ip -o link; nft list tables; find /etc/cni /opt/cni /run/cnikit -mindepth 1) |
+		grep -E 'cnikit|cni0' || true`
+)
+
 // requireRemoved checks that neither the API nor a node has anything of the network.
 func (o *operator) requireRemoved(t *testing.T) {
-	await(t, "the API does not have anything of the network", func() string {
-		return o.shell(t, `kubectl get -A -o name daemonsets,pods,jobs,serviceaccounts,configmaps,secrets,crds,roles,\
-rolebindings,clusterroles,clusterrolebindings,flowschemas,\
-validatingadmissionpolicies,validatingadmissionpolicybindings >objects
-			kubectl get nodes -o jsonpath='{..annotations} {..conditions[*].type} {..unschedulable}' >>objects
-			grep -E 'cnikit|NetworkUnavailable| true$' objects || true`)
-	})
+	await(t, "the API does not have anything of the network", func() string { return o.shell(t, remainsInAPI) })
 	for _, n := range o.nodes {
-		require.Empty(t, shellOn(t, n, `(ip -o link; nft list tables; find /etc/cni /opt/cni /run/cnikit -mindepth 1) |
-			grep -E 'cnikit|cni0' || true`), n.Name())
+		require.Empty(t, shellOn(t, n, remainsOnNode), n.Name())
 		o.awaitNotReady(t, n.Name(), "cni plugin not initialized")
 	}
 }
