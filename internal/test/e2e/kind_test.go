@@ -6,6 +6,7 @@ import (
 	"net/netip"
 	"os"
 	"slices"
+	"strings"
 	"testing"
 	"time"
 
@@ -242,10 +243,26 @@ func (k *kindCluster) firewalld(t *testing.T) {
 	}
 
 	for _, node := range k.workers() {
-		k.on(t, node, blockWith(t, "run/prepare-hosts.md", "firewall-cmd --reload"))
+		k.on(t, node, blockWith(t, "run/prepare-hosts.md", "--zone=trusted"))
 	}
 	k.requireHealthy(t)
 	require.NotContains(t, k.shell(t, "kubectl cnikit status"), "firewall-", "not even an advisory may remain")
+
+	k.allowDirectRoutes(t)
+}
+
+// allowDirectRoutes follows the further advice for direct routes, and returns to the tunnel.
+func (k *kindCluster) allowDirectRoutes(t *testing.T) {
+	for _, node := range k.workers() {
+		subnet := strings.Fields(k.on(t, node, "ip -4 route show dev eth0 proto kernel"))[0]
+		k.on(t, node, strings.ReplaceAll(blockWith(t, "run/prepare-hosts.md", "--new-policy"), "192.0.2.0/24", subnet))
+	}
+
+	require.Contains(t, k.shell(t, "make deploy HELMFLAGS=--set=directRoutes=same-link"), "all probes passed")
+	require.Contains(t, k.on(t, k.ptp, "ip route show proto 155"), "dev eth0")
+	require.NotContains(t, k.shell(t, "kubectl cnikit status --check"), "firewall-")
+
+	k.shell(t, "make deploy SKIP_TEST=yes HELMFLAGS=--set=directRoutes=never")
 }
 
 // reboot cuts the power of each worker. It may return with another address.
