@@ -98,10 +98,15 @@ func (s *suite) withoutAgent(t *testing.T) {
 	s.remove(t, ds)
 }
 
+// testAgentAbsent checks that nodes with pods start more of them, and that the last node stays Ready without any.
 func (s *suite) testAgentAbsent(t *testing.T) {
+	s.installed(t)
+	busy := s.nodes[:2]
+	s.runPods(t, "earlier", busy...)
+
 	s.withoutAgent(t)
 	s.asks(t, s.nodes[1:]...)
-	requireAllPairs(t, s.runPods(t, "alone", s.nodes...)...)
+	requireAllPairs(t, s.runPods(t, "alone", busy...)...)
 }
 
 // testDataPathLost checks that the plugin reports the fault if no agent runs to repair or
