@@ -152,7 +152,7 @@ func (v *Versions) pluginVersions(ctx context.Context, plugin string) ([]string,
 		known.err = fmt.Errorf("plugin %q does not answer VERSION: %w; %w", plugin, known.err, reconcile.Finding{
 			Level: reconcile.Advisory, Code: codes.CNIVersionLowered, Subject: plugin,
 			Message: "it is assumed to support at most CNI 1.0.0",
-			Fix:     "ship it as a static executable, because the agent's image may have no shell or libraries",
+			Fix:     "ship it as a static executable, because the agent's container may lack its interpreter or libraries",
 		})
 	}
 

@@ -48,7 +48,7 @@ func TestPluginsThatMarkTheirPorts(t *testing.T) {
 	} {
 		k := NewKeeper(Config{Network: "pods", Bridge: "cni0"})
 		k.SetConflist([]byte(conflist), nil)
-		store := mtuStore{"cni0", "pods", &k.marksPorts}
+		store := mtuStore{"cni0", "pods", &k.marksPorts, nil}
 		assert.Equal(t, isPod, store.isPod(port, bridge), conflist)
 		assert.True(t, store.isPod(port, netif.Link{Index: 2}), "%s has not made the bridge", conflist)
 	}

@@ -153,19 +153,24 @@ func (s mtuStore) Apply(ctx context.Context, _ string, want mtuRange, _ *mtuRang
 	}
 
 	if errors.Is(err, fs.ErrPermission) { // one message instead of one for each pod
-		return fmt.Errorf("some pods (%s) do not have the MTU %d, and the agent cannot enter their namespaces: %w; "+
-			"create them again, or give the agent CAP_SYS_ADMIN (with cnikit's manifests: the value or component namespaces)",
-			s.namePods(host, wrong), want.max, fs.ErrPermission)
+		return fmt.Errorf("%w: %w", fs.ErrPermission, reconcile.Finding{
+			Message: fmt.Sprintf("the network's MTU is now %d, but the agent cannot enter these pods to change theirs: %s",
+				want.max, s.namePods(host, wrong)),
+			Fix: "recreate them, or give the agent CAP_SYS_ADMIN " + namespacesHint,
+		})
 	}
 	if len(left) > 0 {
-		err = errors.Join(err,
-			fmt.Errorf("some pods (%s) do not have the MTU %d, and their namespaces are not visible; "+
-				"create them again, or restart the agent's pod if it has CAP_SYS_ADMIN, "+
-				"or give it that capability and /var/run/netns with mount propagation "+
-				"(with cnikit's manifests: the value or component namespaces)", s.namePods(host, left), want.max))
+		err = errors.Join(err, reconcile.Finding{
+			Message: fmt.Sprintf("the network's MTU is now %d, but these pods keep theirs, because their network namespaces "+
+				"are not visible to the agent: %s", want.max, s.namePods(host, left)),
+			Fix: "recreate them, or restart the agent's pod if it has CAP_SYS_ADMIN, " +
+				"or give it that capability and /var/run/netns with mount propagation " + namespacesHint,
+		})
 	}
 	return err
 }
+
+const namespacesHint = "(for cnikit, set the Helm value namespaces: true, or add that kustomize component)"
 
 // maxNamedPods limits the length of a message.
 const maxNamedPods = 20

@@ -165,7 +165,7 @@ const (
 
 // The agent
 const (
-	TargetFailing     = "target-failing"     // a target cannot be read, or brought to its desired state; "MTU of pods" needs [SYS_ADMIN](prepare-hosts.md#pod-network-namespaces)
+	TargetFailing     = "target-failing"     // a target cannot be read, or brought to its desired state; for "MTU of pods", check why the underlay's MTU changed, then recreate the pods or give the agent [SYS_ADMIN](prepare-hosts.md#pod-network-namespaces)
 	RolloutBlocked    = "rollout-blocked"    // a feature waits for its source or its eBPF programs, so [a rollout stops](#a-rollout-stops); also the deprecated `Hooks.Blockers`
 	DeletesHeld       = "deletes-held"       // an unusually large deletion is held back
 	RoundStuck        = "round-stuck"        // a round has run for five minutes

@@ -111,7 +111,7 @@ func (a *agent) pluginFindings(links []netif.Link) reconcile.Findings {
 				Code: codes.MixedPlugins, Subject: link.Name,
 				Message: fmt.Sprintf("pods of cnikit-ptp, such as the pod at %s, do not reach the pods on %s",
 					link.Name, first.Bridge),
-				Fix: "create them again",
+				Fix: "recreate the pods of cnikit-ptp, including those of DaemonSets",
 			}}
 		}
 	}

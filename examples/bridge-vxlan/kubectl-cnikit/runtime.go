@@ -44,7 +44,8 @@ func (n *node) pluginDirectoryFix(message string) string {
 	if slices.Contains(dirs, "/usr/lib/cni") {
 		value = "distribution: debian"
 	}
-	return "the agent installs the plugins where the runtime does not look; set the Helm value " + value
+	return "the agent installs the plugins where the runtime does not look; set the Helm value " + value +
+		", or if only some nodes differ, correct their runtime's configuration"
 }
 
 func (n *node) agentMounts(dir string) bool {

@@ -364,8 +364,8 @@ func (o *Observer) formerBridgeFinding(link netif.Link, all []netif.Link) reconc
 	if ours {
 		owner = "this network's former plugin configuration"
 	}
-	f.Message = fmt.Sprintf("%s: is the bridge of %s, and its pods do not reach the pods of %s",
+	f.Message = fmt.Sprintf("%s is the bridge of %s, and its pods do not reach the pods of %s",
 		link.Name, owner, cmp.Or(o.Bridge, "the present plugin"))
-	f.Fix = "create them again, then run ip link delete " + link.Name
+	f.Fix = "recreate the pods on that bridge, including those of DaemonSets, then run ip link delete " + link.Name
 	return f
 }
