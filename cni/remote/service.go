@@ -83,7 +83,11 @@ func (s service) forward(ctx context.Context, inv cni.Invocation) ([]byte, error
 // checkIfAvailable sends a CHECK once, and fails only if the agent finds a fault of the attachment. CRI-O checks every
 // pod when it starts, and loses those that fail, so the state of the agent must not count.
 func (c Client) checkIfAvailable(ctx context.Context, r wire.Request) error {
-	c.Timeout = min(c.Timeout, checkTime)
+	// Hang up instead of sending a deadline, which a slow handler might report as a fault of the attachment.
+	ctx, hangUp := context.WithCancel(ctx)
+	defer hangUp()
+	defer time.AfterFunc(checkTime, hangUp).Stop() //nolint:forbidigo // it ends with this call
+
 	_, err := c.exchange(ctx, r)
 	if err == nil {
 		return nil
