@@ -1,6 +1,6 @@
 #!/usr/bin/env bash
 # Provides kind, podman and kubectl on a machine without a container engine or an image registry. They run in namespaces
-# that have no way out, and change no global setting of the kernel. It needs root, debootstrap, micromamba, cgroup v1
+# without network access, and change no global kernel setting. It needs root, debootstrap, micromamba, cgroup v1
 # and 6 GB in ~/.cache/cnikit/kind (CNIKIT_KIND_CACHE).
 #
 #	scripts/kind/sandbox.sh run COMMAND...   runs a command in the sandbox, or in a temporary one if none is up
