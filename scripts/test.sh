@@ -58,7 +58,7 @@ test_sdk() {
 # The nested modules run other programs, which the race detector would not see.
 test_module() { # DIRECTORY ARGUMENT...
 	echo "$1: go test"
-	GOTOOLCHAIN=auto CGO_ENABLED=0 "$go" test -C "$1" -vet=off -count=1 -timeout 30m "${@:2}"
+	GOTOOLCHAIN=auto CGO_ENABLED=0 GOGC=400 "$go" test -C "$1" -exec 'env -u GOGC' -vet=off -count=1 -timeout 30m "${@:2}"
 }
 
 if [ "${CI:-}" != true ]; then
