@@ -39,27 +39,44 @@ func (b *backoff) next() time.Duration {
 
 func jitter(d time.Duration) time.Duration { return d + rand.N(d) }
 
-// backOff pauses before the next attempt, and reports false if ctx has ended. It polls for urgency at random times, so
-// that nodes do not all retry at once. A Retry-After still applies, because [requests.send] waits for it.
+// backOff pauses before the next attempt, and reports false if ctx has ended. A Retry-After always applies, because
+// [requests.send] waits for it.
 func (r *requests) backOff(ctx context.Context) bool {
-	began := time.Now()
+	began, cause := time.Now(), r.health.get().Err
 	end := began.Add(r.backoff.next())
+	outage := r.outageFor(ctx, cause)
+	wasDown := func() bool { return outage != nil && outage.FailedSince(began) }
 
-	r.lastDown = r.awaitServer(ctx, r.health.get().Err)
-	if !r.lastDown.Before(began) {
-		if r.urgent() {
+	r.lastDown = r.awaitServer(ctx, cause)
+	if !wasDown() {
+		sleepUntil(ctx, end, func() bool { return r.urgent() || wasDown() })
+		if !wasDown() {
 			return ctx.Err() == nil
 		}
-		spread := min(minSpread+time.Duration(r.objects.Load())*spreadPerObject, maxPause)
-		end = time.Now().Add(max(time.Until(end), rand.N(spread)))
+		r.lastDown = r.awaitServer(ctx, cause) // another watcher has noticed an outage
 	}
 
+	// The probes have done the waiting. But a cheap probe doesn't prove that an overloaded server has room for a list.
+	if !apierrors.IsTooManyRequests(cause) {
+		r.backoff, end = backoff{}, began
+	}
+
+	if !r.urgent() {
+		spread := min(minSpread+time.Duration(r.objects.Load())*spreadPerObject, maxPause)
+		pause := max(time.Until(end), rand.N(spread))
+		sleepUntil(ctx, time.Now().Add(pause), r.urgent)
+	}
+	return ctx.Err() == nil
+}
+
+// sleepUntil returns at end, or earlier if wake says so. It polls at random times, so that nodes do not all retry at
+// once.
+func sleepUntil(ctx context.Context, end time.Time, wake func() bool) {
 	for wait.Sleep(ctx, min(time.Until(end), jitter(urgentPause))) {
-		if !time.Now().Before(end) || r.urgent() {
-			return true
+		if !time.Now().Before(end) || wake() {
+			return
 		}
 	}
-	return false
 }
 
 // urgent reports false while the API server is overloaded, because more attempts would prolong that.
@@ -67,16 +84,24 @@ func (r *requests) urgent() bool {
 	return r.Urgent != nil && r.Urgent() && !apierrors.IsTooManyRequests(r.health.get().Err)
 }
 
-// awaitServer waits until the API server works, if err suggests that it does not and ctx is from [wait.WithOutages].
-// It returns the last time at which the server was seen to fail.
+// outageFor returns nil unless err suggests that the API server is down, and ctx is from [wait.WithOutages].
+func (r *requests) outageFor(ctx context.Context, err error) *wait.Outage {
+	if err == nil || !temporary(err) {
+		return nil
+	}
+	return wait.OutageOf(ctx, r.client.config.Host)
+}
+
+// awaitServer waits for the end of the outage that err suggests, if any. It returns the last time at which the server
+// was seen to fail.
 func (r *requests) awaitServer(ctx context.Context, err error) time.Time {
-	outage := wait.OutageOf(ctx, r.client.config.Host)
-	if outage == nil || err == nil || !temporary(err) {
+	outage := r.outageFor(ctx, err)
+	if outage == nil {
 		return time.Time{}
 	}
 
 	_ = r.health.pause(ctx) // before taking a turn, so that a Retry-After for one large list does not delay the others
-	return outage.Wait(ctx, func(failures int) time.Duration {
+	return outage.Wait(ctx, func(last time.Duration) time.Duration {
 		_, err := r.ownVersion(ctx)
 		if err == nil || !temporary(err) {
 			return 0
@@ -87,8 +112,7 @@ func (r *requests) awaitServer(ctx context.Context, err error) time.Time {
 		if apierrors.IsTooManyRequests(err) {
 			limit = maxPause
 		}
-		const maxDoublings = 6 // enough to reach either limit
-		pause := min(firstPause<<min(failures, maxDoublings), limit)
+		pause := min(max(last, firstPause), limit) // the jitter makes it grow
 		return max(jitter(pause), r.health.remainingDelay())
 	})
 }

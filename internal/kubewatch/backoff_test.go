@@ -2,6 +2,7 @@ package kubewatch
 
 import (
 	"net/http"
+	"strings"
 	"syscall"
 	"testing"
 	"time"
@@ -9,6 +10,7 @@ import (
 	"github.com/stretchr/testify/require"
 
 	"github.com/cnikit/cnikit/internal/codes"
+	"github.com/cnikit/cnikit/internal/wait"
 )
 
 func TestAnUrgentWatcherRecoversWithinSeconds(t *testing.T) {
@@ -46,6 +48,69 @@ func TestUrgencyCausesNoStorm(t *testing.T) {
 			}
 			require.Positive(t, attempts)
 			require.LessOrEqual(t, attempts, int(window/c.pause))
+		})
+	}
+}
+
+// recovery is the longest time from the end of an outage to a working watch: a probe, the spread, and a second attempt.
+const recovery = 2*urgentPause + 2*minSpread + 2*firstPause + settleTime
+
+func (s *server) requireWatching(t *testing.T) {
+	t.Helper()
+	require.NoError(t, s.failures[len(s.failures)-1].Err, s.requests)
+}
+
+func TestRepeatedRestartsDoNotSlowTheRecovery(t *testing.T) {
+	eachWay(t, "", func(t *testing.T, s *server) {
+		s.shared = wait.WithOutages(t.Context())
+		s.start(t)
+
+		for range 10 {
+			s.interrupt(nil, during(time.Second, "", &answer{Err: syscall.ECONNREFUSED}))
+			s.wait(time.Second + recovery)
+			s.requireWatching(t)
+		}
+	})
+}
+
+// A starting API server answers 429 until its watch cache is filled.
+func TestAStartingServerDoesNotCountAsLongOverloaded(t *testing.T) {
+	eachWay(t, "", func(t *testing.T, s *server) {
+		const outage = 25 * time.Second
+		s.shared = wait.WithOutages(t.Context())
+		s.start(t).interrupt(nil, during(outage, "", &answer{Err: syscall.ECONNREFUSED}))
+		s.wait(outage)
+
+		next := refusal(http.StatusTooManyRequests, "TooManyRequests")
+		s.interrupt(nil, func(string) (a *answer) {
+			a, next = next, nil
+			return a
+		})
+		s.wait(4*urgentPause + recovery)
+		s.requireWatching(t)
+	})
+}
+
+func TestAnotherWatchersOutageEndsTheBackOffUnlessOverloaded(t *testing.T) {
+	for code, ends := range map[int]bool{http.StatusInternalServerError: true, http.StatusTooManyRequests: false} {
+		eachWay(t, http.StatusText(code), func(t *testing.T, s *server) {
+			s.shared = wait.WithOutages(t.Context())
+			s.start(t).interrupt(nil, func(request string) *answer {
+				if strings.HasPrefix(request, "VERSION") {
+					return nil
+				}
+				return refusal(code, "Failed")
+			})
+			s.wait(5 * time.Minute)
+			for before := len(s.requests); len(s.requests) == before; { // until the longest pause begins
+				s.wait(time.Second)
+			}
+
+			s.interrupt(nil, nil)
+			outage := wait.OutageOf(s.shared, s.api.Config().Host)
+			outage.Wait(t.Context(), func(last time.Duration) time.Duration { return time.Second - last }) // fails once
+			s.wait(recovery)
+			require.Equal(t, ends, s.failures[len(s.failures)-1].Err == nil, s.requests)
 		})
 	}
 }

@@ -1,6 +1,8 @@
 package kubewatch
 
 import (
+	"cmp"
+	"context"
 	"fmt"
 	"log/slog"
 	"os"
@@ -36,6 +38,7 @@ type server struct {
 	api     *fakeapi.Server
 	streams bool
 	urgent  atomic.Bool
+	shared  context.Context // from wait.WithOutages, or nil
 
 	mu       sync.Mutex
 	answer   func(request string) *answer // nil, or a nil result: the ordinary answer
@@ -138,7 +141,7 @@ func (s *server) start(t *testing.T) *server {
 	require.NoError(t, err)
 	var running sync.WaitGroup
 	t.Cleanup(running.Wait)
-	running.Go(func() { f.Run(t.Context(), s, s.recordFailures()) })
+	running.Go(func() { f.Run(cmp.Or(s.shared, t.Context()), s, s.recordFailures()) })
 	s.wait(5 * time.Second)
 	return s
 }

@@ -9,9 +9,9 @@ import (
 // An Outage lets all clients of one server wait for it together, so that the server gets one probe at a time, and the
 // first success releases them all.
 type Outage struct {
-	turn     chan struct{} // of capacity 1; held by the client that probes, and guards the next two fields
-	failures int
-	next     time.Time // of the next probe
+	turn  chan struct{} // of capacity 1; held by the client that probes, and guards the next two fields
+	pause time.Duration // after the last probe
+	next  time.Time     // of the next probe
 
 	mu       sync.Mutex
 	over     chan struct{} // closed and replaced when a probe succeeds
@@ -39,9 +39,9 @@ func OutageOf(ctx context.Context, server string) *Outage {
 	return o.(*Outage)
 }
 
-// A Probe asks the server once. It gets the number of probes that have failed in a row, and returns 0 on success, or
-// else the pause before the next one.
-type Probe func(failures int) time.Duration
+// A Probe asks the server once. It returns 0 on success, or else the pause before the next probe, and gets the result
+// of the previous one.
+type Probe func(last time.Duration) time.Duration
 
 // Wait returns when any client's probe has succeeded, or ctx has ended. The clients take turns, so one whose own probe
 // always fails does not keep the others waiting. The result is the time of the last failed probe.
@@ -64,6 +64,12 @@ func (o *Outage) Wait(ctx context.Context, probe Probe) time.Time {
 	}
 }
 
+// FailedSince reports whether a probe has failed at or after t.
+func (o *Outage) FailedSince(t time.Time) bool {
+	_, failedAt := o.state()
+	return !failedAt.Before(t)
+}
+
 func (o *Outage) state() (over chan struct{}, failedAt time.Time) {
 	o.mu.Lock()
 	defer o.mu.Unlock()
@@ -76,21 +82,19 @@ func (o *Outage) try(ctx context.Context, probe Probe) {
 		return
 	}
 
-	pause := probe(o.failures)
+	pause := probe(o.pause)
 	if ctx.Err() != nil { // the result says nothing about the server
 		return
 	}
-	o.next = time.Now().Add(pause)
+	o.pause, o.next = pause, time.Now().Add(pause)
 
 	o.mu.Lock()
 	defer o.mu.Unlock()
 	if pause > 0 {
-		o.failures++
 		o.failedAt = time.Now()
 		return
 	}
 
-	o.failures = 0
 	close(o.over)
 	o.over = make(chan struct{})
 }
