@@ -38,10 +38,11 @@ type hold struct {
 type heldChange struct {
 	namespace string // of the pods whose rules it can change, or anyNamespace
 	deliver   func()
+	replaced  []policy.Policy // in force until the change is delivered
 }
 
-func (h *hold) add(namespace string, deliver func()) {
-	h.changes = append(h.changes, heldChange{namespace, deliver})
+func (h *hold) add(namespace string, deliver func(), replaced ...policy.Policy) {
+	h.changes = append(h.changes, heldChange{namespace, deliver, replaced})
 }
 
 // affects reports whether a held change may alter the rules of a namespace's pods.

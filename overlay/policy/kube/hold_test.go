@@ -2,11 +2,13 @@ package kube
 
 import (
 	"net/http"
+	"strings"
 	"testing"
 	"time"
 
 	"github.com/stretchr/testify/require"
 
+	"github.com/cnikit/cnikit/internal/test/fakeapi"
 	"github.com/cnikit/cnikit/overlay/policy"
 )
 
@@ -216,6 +218,51 @@ func TestUnchangedNamespaceHoldsNoPolicy(t *testing.T) {
 		c.put(apiPolicy("shop", denyAll))
 		require.Equal(c, "shop/p", v.policies.String())
 	})
+}
+
+func TestOnlyASelectedNamespaceLabelHoldsOtherNamespaces(t *testing.T) {
+	const fromTeamX = `{"ingress":[{"from":[{"namespaceSelector":{"matchLabels":{"team":"x"}}}]}]}`
+	relabel := func(label string) func(*cluster) {
+		return func(c *cluster) { c.put(apiNamespace("preview", label)) }
+	}
+
+	for name, test := range map[string]struct {
+		selector fakeapi.Object
+		change   func(*cluster)
+		holds    bool
+	}{
+		"created": {apiPolicy("third", fromTeamX), func(c *cluster) { c.put(apiNamespace("new", "team=x")) }, false},
+		"deleted": {apiPolicy("third", fromTeamX), func(c *cluster) { c.delete("namespaces", "preview") }, false},
+
+		"another label":   {apiPolicy("third", fromTeamX), relabel("team=y"), false},
+		"peer":            {apiPolicy("third", fromTeamX), relabel("team=x"), true},
+		"former peer":     {apiPolicy("other", fromTeamX), relabel("team=x"), true},
+		"cluster peer":    {apiTier(everywhere, "Accept", inTeamX), relabel("team=x"), true},
+		"cluster subject": {apiTier(inTeamX, "Accept", everywhere), relabel("team=x"), true},
+	} {
+		inCluster(t, func(c *cluster) {
+			c.api.Put(apiNamespace("preview"), apiNamespace("other"), labeled("other/busy", "a", "10.0.0.3"), test.selector)
+			v := c.startView(Options{})
+			c.holdScopes("other")
+			c.put(apiPolicy("other", fromPods))
+
+			test.change(c)
+			c.put(apiPolicy("shop", denyAll))
+			require.Equal(c, test.holds, !strings.Contains(v.policies.String(), "shop/p"), name)
+		})
+	}
+}
+
+func TestABatchOfPoliciesIsHeldByNamespace(t *testing.T) {
+	j := &join{policies: map[string]map[string]policy.Policy{}, needs: needs{}}
+	j.sink.Policies = &record[policy.Policy]{}
+	batch := []policy.Policy{{Namespace: "a"}, {Namespace: "b"}}
+	policySink{j}.Set(batch...)
+	policySink{j}.Delete(batch...)
+
+	require.True(t, j.hold.affects("a"))
+	require.True(t, j.hold.affects("b"))
+	require.False(t, j.hold.affects("c"))
 }
 
 const webFromPods = `{` + webPods + `,"ingress":[{"from":[{"podSelector":{}}]}]}`

@@ -301,17 +301,24 @@ func (s policySink) Replace(all []policy.Policy) {
 }
 
 func (s policySink) Set(policies ...policy.Policy) {
-	s.hold.add(commonNamespace(policies), func() { s.sink.Policies.Set(policies...) })
+	s.holdByNamespace(policies, s.sink.Policies.Set)
 	s.record(policies)
 }
 
-// commonNamespace returns the namespace of the policies, or anyNamespace if they have several.
-func commonNamespace(policies []policy.Policy) string {
-	first := policies[0].Namespace
-	if slices.ContainsFunc(policies, func(p policy.Policy) bool { return p.Namespace != first }) {
-		return anyNamespace
+// holdByNamespace adds one change for each namespace, so that none waits for another.
+func (s policySink) holdByNamespace(policies []policy.Policy, deliver func(...policy.Policy)) {
+	batches := map[string][]policy.Policy{}
+	for _, p := range policies {
+		batches[p.Namespace] = append(batches[p.Namespace], p)
 	}
-	return first
+
+	for _, namespace := range slices.Sorted(maps.Keys(batches)) {
+		var replaced []policy.Policy
+		for _, p := range batches[namespace] {
+			replaced = append(replaced, s.policies[namespace][p.Name])
+		}
+		s.hold.add(namespace, func() { deliver(batches[namespace]...) }, replaced...)
+	}
 }
 
 func (s policySink) record(policies []policy.Policy) {
@@ -325,52 +332,12 @@ func (s policySink) record(policies []policy.Policy) {
 }
 
 func (s policySink) Delete(policies ...policy.Policy) {
-	s.hold.add(commonNamespace(policies), func() { s.sink.Policies.Delete(policies...) })
+	s.holdByNamespace(policies, s.sink.Policies.Delete)
 	for _, p := range policies {
 		delete(s.needs, policyKey(p))
 		delete(s.policies[p.Namespace], p.Name)
 		if len(s.policies[p.Namespace]) == 0 {
 			delete(s.policies, p.Namespace)
 		}
-	}
-}
-
-func (j *join) deliverNamespaces(q *queue[policy.Namespace]) {
-	j.change(func() {
-		q.deliver(namespaceSink{j})
-		clear(j.selected)
-		j.demandStale = true
-	})
-}
-
-// namespaceSink passes namespaces to the sink, and records them. Its methods need join.mu.
-type namespaceSink struct{ *join }
-
-func (s namespaceSink) Replace(all []policy.Namespace) {
-	s.hold.add(anyNamespace, func() { s.sink.Namespaces.Replace(all) })
-	s.namespaces = make(map[string]policy.Namespace, len(all))
-	for _, n := range all {
-		s.namespaces[n.Name] = n
-	}
-}
-
-func (s namespaceSink) Set(namespaces ...policy.Namespace) {
-	var changed []policy.Namespace
-	for _, n := range namespaces {
-		if s.namespaces[n.Name] != n {
-			s.namespaces[n.Name] = n
-			changed = append(changed, n)
-		}
-	}
-
-	if len(changed) > 0 { // later changes would queue behind it
-		s.hold.add(anyNamespace, func() { s.sink.Namespaces.Set(changed...) })
-	}
-}
-
-func (s namespaceSink) Delete(namespaces ...policy.Namespace) {
-	s.hold.add(anyNamespace, func() { s.sink.Namespaces.Delete(namespaces...) })
-	for _, n := range namespaces {
-		delete(s.namespaces, n.Name)
 	}
 }
