@@ -62,6 +62,7 @@ func (c Config) outcomes() (all []outcome) {
 // addDenials adds the chains, sets and counters for denied packets. add builds a chain unless the last table has it.
 func (l *layout) addDenials(c Config, add func(string, func() nft.Chain)) {
 	l.addAudit(c)
+	l.addRevoked()
 	l.Counters = map[string]bool{}
 
 	for _, w := range packetPaths() {
@@ -79,6 +80,9 @@ func (l *layout) addDenials(c Config, add func(string, func() nft.Chain)) {
 		add(o.String(), func() (chain nft.Chain) {
 			if l.lacks != lacksCounters {
 				chain.Rules = o.countRules()
+			}
+			if o.replies && !o.audited {
+				chain.Rules = append(chain.Rules, revokedRules()...)
 			}
 			if logs {
 				chain.Rules = append(chain.Rules, o.logRules(c.LogGroup)...)

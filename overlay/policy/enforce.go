@@ -126,7 +126,8 @@ func New(c Config) (*Enforcer, error) {
 func (e *Enforcer) Targets() []reconcile.Target { return []reconcile.Target{e.table} }
 
 // Watch calls trigger, usually [reconcile.Engine.Trigger], when another program changes the tables or the bridge's
-// options. With [Config].LogGroup it also writes the log of denied packets. It returns nil when ctx ends.
+// options. It also deletes the conntrack entries of revoked UDP flows, which would block the opposite direction, and
+// with [Config].LogGroup it logs denied packets. It returns nil when ctx ends.
 func (e *Enforcer) Watch(ctx context.Context, trigger func(...reconcile.Target)) error {
 	defer e.startLog(ctx)()
 	return e.kernel.watch(ctx, func() { trigger(e.table) })

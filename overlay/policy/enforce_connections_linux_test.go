@@ -13,6 +13,7 @@ import (
 	"github.com/stretchr/testify/require"
 	"golang.org/x/sys/unix"
 
+	"github.com/cnikit/cnikit/internal/kernel/conntrack"
 	"github.com/cnikit/cnikit/internal/kernel/nft"
 	"github.com/cnikit/cnikit/internal/kernel/nl"
 )
@@ -137,6 +138,70 @@ func TestDeniedConnectionsKeepTheirTranslation(t *testing.T) {
 	r.requireFlows(udpFlows, false)
 	r.enforce(c)
 	r.requireFlows(udpFlows, true)
+}
+
+func TestARevokedFlowDoesNotBlockTheOppositeDirection(t *testing.T) {
+	t.Parallel()
+	denyIngress, denyEgress := Policy{Namespace: "x", Ingress: &Isolation{}}, Policy{Namespace: "x", Egress: &Isolation{}}
+	for name, test := range map[string]struct {
+		option         func(*Config)
+		client, server []netip.Addr
+		policy         Policy
+	}{
+		"ingress":  {func(*Config) {}, addressesOf(outside), addressesOf(db), denyIngress},
+		"egress":   {routed, addressesOf(db), addressesOf(outside), denyEgress},
+		"own node": {ownNode, addressesOf(db), gatewaysOf(db), denyEgress},
+	} {
+		t.Run(name, func(t *testing.T) {
+			t.Parallel()
+			r := newTestNode(t, test.option).wire(TCP, UDP)
+			r.enforce(Cluster{Pods: shop().Pods})
+			flows := r.udpFlows(test.client, test.server, 300)
+
+			r.Sink().Policies.Set(test.policy)
+			r.settle()
+			r.requireFlows(flows, false)
+
+			for _, flow := range flows {
+				require.True(t, flow.passes(server, patience+revokedTimeout), flow.name)
+			}
+			r.requireFlows(flows, true) // the former client now replies
+			r.reach(false, test.client, test.server, dbPort)
+		})
+	}
+}
+
+func TestOnlyRevokedFlowsLoseTheirEntries(t *testing.T) {
+	r := newTestNode(t).wire(TCP)
+	r.enforce(Cluster{Pods: shop().Pods})
+	peer, pod, node := addressesOf(outside)[:1], addressesOf(db)[:1], gatewaysOf(db)[:1]
+	const allowedPort, revokedPort, nodePort = 300, 301, 302
+	r.udpFlows(peer, pod, allowedPort)
+	r.udpFlows(node, pod, nodePort)
+	revoked := r.udpFlows(peer, pod, revokedPort)[0]
+	stream := r.dial(connection{TCP, peer[0], netip.AddrPortFrom(pod[0], dbPort)})
+	defer unix.Close(stream.fd)
+	require.True(t, stream.answered(patience))
+
+	allow := Rule{Ports: []Port{{Protocol: UDP, Number: allowedPort}}}
+	r.Sink().Policies.Set(Policy{Namespace: "x", Ingress: &Isolation{Allow: []Rule{allow}}})
+	r.settle()
+	require.False(t, revoked.passes(client, silence))
+	require.Empty(t, r.kernel.readRevoked(), "a denied client cannot cause a scan")
+
+	require.False(t, revoked.passes(server, silence))
+	r.must(r.kernel.deleteRevoked(r.kernel.readRevoked()))
+
+	var left []uint16
+	r.must(r.node.Do(func() error {
+		return conntrack.Delete(nil, func(f conntrack.Flow) bool {
+			if f.To.Addr() == pod[0] {
+				left = append(left, f.To.Port())
+			}
+			return false
+		})
+	}))
+	require.ElementsMatch(t, []uint16{allowedPort, nodePort, dbPort}, left)
 }
 
 // receives reports whether a datagram for a group arrives at a host.

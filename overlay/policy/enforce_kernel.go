@@ -262,12 +262,13 @@ func (k *kernel) watchBridge(ctx context.Context, changed func()) error {
 }
 
 // watch calls changed when it starts, and whenever another program changes the tables or the bridge, until ctx ends.
+// It also deletes revoked flows.
 func (k *kernel) watch(ctx context.Context, changed func()) error {
 	tableChanged := func() {
 		k.tableChanged.Store(true)
 		changed()
 	}
-	return wait.Together(ctx,
+	return wait.Together(ctx, k.watchRevoked,
 		func(ctx context.Context) error { return k.inetTable.Watch(ctx, tableChanged) },
 		func(ctx context.Context) error { return k.bridgeTable.Watch(ctx, tableChanged) },
 		func(ctx context.Context) error { return k.watchBridge(ctx, changed) })

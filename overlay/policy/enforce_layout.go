@@ -45,7 +45,7 @@ func families() []family {
 }
 
 // A packetPath is either the requests or the replies of the connections in one direction. Every packet gets a verdict,
-// so new rules apply to open connections at once, and their conntrack entries can stay. On both paths, the hooks see
+// so new rules apply to open connections at once, without a change to conntrack. On both paths, the hooks see
 // the client's real IP and, for a Service, the backend's IP and port.
 type packetPath struct {
 	direction
