@@ -165,6 +165,10 @@ func (n *Node) Topology() overlay.Topology {
 	return t
 }
 
+// Summary is like Topology, but leaves Peers empty, so it stays cheap in a large cluster. Within [Hooks].OnChange it
+// returns the state after that change.
+func (n *Node) Summary() overlay.Topology { return n.agent.summary() }
+
 // Problems returns the problems with nodes that planner, backend and features have found. It calls [Hooks].Problems.
 func (n *Node) Problems() []overlay.Problem { return n.agent.allProblems() }
 

@@ -43,7 +43,7 @@ type policies struct {
 	publisher *policykube.Publisher // nil without Options.Publish
 
 	topologyChanged chan struct{}
-	podCIDRs        podCIDRs
+	podCIDRs        *podCIDRs
 
 	// The source's last errors. peersErr concerns other nodes' Pods, and awaitSource ignores it.
 	sourceErr, peersErr atomic.Pointer[error]
@@ -60,7 +60,7 @@ type policies struct {
 func (s *settings) startEnforcing(n *agent.Node) (_ agent.Hooks, err error) {
 	cluster, o := s.cluster, s.Options
 	c := n.Config()
-	p := &policies{node: n, cluster: cluster, topologyChanged: make(chan struct{}, 1)}
+	p := &policies{node: n, cluster: cluster, topologyChanged: make(chan struct{}, 1), podCIDRs: newPodCIDRs()}
 
 	p.enforcer, err = policy.New(o.withDenials(policy.Config{
 		Node: c.Node, Network: c.Network, Bridge: c.Conflist.Bridge, OwnNode: o.OwnNode, Log: c.Log,
@@ -97,7 +97,10 @@ func (s *settings) startEnforcing(n *agent.Node) (_ agent.Hooks, err error) {
 			blockers.Check()
 			wait.Notify(p.gate.reported)
 		},
-		OnChange: func(overlay.Change) { wait.Notify(p.topologyChanged) },
+		OnChange: func(change overlay.Change) {
+			p.podCIDRs.record(change, n.Summary())
+			wait.Notify(p.topologyChanged)
+		},
 		Metrics: append(denialMetrics(p.enforcer, o), agent.Metric{
 			Name: "cnikit_policy_listed", Read: p.readListed,
 			Help: "Whether the lists of Pods, Namespaces and NetworkPolicies that the rules need are complete.",
@@ -201,7 +204,7 @@ func (p *policies) plan(ctx context.Context) error {
 	if err := p.gate.attach(ctx); err != nil {
 		return err
 	}
-	p.podCIDRs.deliver(p.enforcer.Sink().PodCIDRs, p.node.Topology(), time.Now())
+	deliverTopology(p.enforcer.Sink().PodCIDRs, p.node.Topology())
 
 	var following sync.WaitGroup
 	defer following.Wait()

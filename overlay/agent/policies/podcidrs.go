@@ -3,9 +3,9 @@ package policies
 import (
 	"cmp"
 	"context"
-	"maps"
 	"net/netip"
 	"slices"
+	"sync"
 	"time"
 
 	"github.com/cnikit/cnikit/internal/inet"
@@ -22,8 +22,8 @@ func (p *policies) followPodCIDRs(ctx context.Context) error {
 	sink := p.enforcer.Sink().PodCIDRs
 	for {
 		var expiry <-chan time.Time
-		if t := p.node.Topology(); isComplete(t) {
-			p.podCIDRs.deliver(sink, t, time.Now())
+		if edits := p.podCIDRs.takeEdits(); edits != nil {
+			p.podCIDRs.deliver(sink, edits, time.Now())
 			if len(p.podCIDRs.leftAt) > 0 {
 				expiry = time.After(formerCIDRTime)
 			}
@@ -45,32 +45,113 @@ func isComplete(t overlay.Topology) bool {
 	return t.Self != nil && !slices.ContainsFunc(t.Problems, isStale)
 }
 
-// podCIDRs delivers the current and the recently removed Pod CIDRs. It compares topologies instead of keeping a copy.
+// podCIDRs turns topology changes into the current and the recently removed Pod CIDRs. Its work for a change does not
+// grow with the cluster.
+//
+// It omits the nodes that the planner has rejected network-wide, because no node routes to their pods. A range that
+// only this host rejects is included without a node, because it may hold both pods and other hosts.
 type podCIDRs struct {
-	last   *overlay.Topology          // nil before the first delivery
-	leftAt map[netip.Prefix]time.Time // when each former Pod CIDR left the topology
+	mu      sync.Mutex
+	summary overlay.Topology
+	routed  map[netip.Prefix]bool     // the ranges of this node and its peers
+	pending map[netip.Prefix]cidrEdit // since the last delivery
+
+	// leftAt has the time at which each former Pod CIDR left the topology. It is nil before the first delivery.
+	leftAt map[netip.Prefix]time.Time
 }
 
-// deliver passes the changes since the last topology to a sink. t.Self must not be nil.
-func (c *podCIDRs) deliver(sink policy.Objects[policy.PodCIDR], t overlay.Topology, now time.Time) {
-	last := c.last
-	c.last = &t
-	if last == nil {
-		c.leftAt = map[netip.Prefix]time.Time{}
-		sink.Replace(slices.Collect(maps.Values(podCIDRsIn(t, overlay.Topology{}))))
-		return
+// A cidrEdit is the net change of one range.
+type cidrEdit struct {
+	existed bool
+	current *policy.PodCIDR // nil if it has left
+}
+
+func newPodCIDRs() *podCIDRs {
+	return &podCIDRs{routed: map[netip.Prefix]bool{}, pending: map[netip.Prefix]cidrEdit{}}
+}
+
+// record notes a change. summary is the topology after it, and needs no peers.
+func (c *podCIDRs) record(change overlay.Change, summary overlay.Topology) {
+	c.mu.Lock()
+	defer c.mu.Unlock()
+
+	for _, prefix := range c.rejected() {
+		c.edit(prefix, nil)
+	}
+	for _, cidr := range podCIDRsIn(c.summary.Self, change.Removed) {
+		delete(c.routed, cidr.Prefix)
+		c.edit(cidr.Prefix, nil)
 	}
 
-	before, changed := podCIDRsIn(*last, t), podCIDRsIn(t, *last)
-	for prefix := range before {
-		c.leftAt[prefix] = now
+	c.summary = summary
+	for _, cidr := range podCIDRsIn(summary.Self, change.Added) {
+		c.routed[cidr.Prefix] = true
+		c.edit(cidr.Prefix, &cidr)
 	}
-	var added []netip.Prefix
-	for prefix := range changed {
-		delete(c.leftAt, prefix) // it has stayed, or is back
-		if _, known := before[prefix]; !known {
-			added = append(added, prefix)
+	for _, prefix := range c.rejected() {
+		c.edit(prefix, &policy.PodCIDR{Prefix: prefix})
+	}
+}
+
+func (c *podCIDRs) edit(prefix netip.Prefix, current *policy.PodCIDR) {
+	e, edited := c.pending[prefix]
+	if !edited {
+		e.existed = current == nil // a changed range is removed before it is added
+	}
+	e.current = current
+	c.pending[prefix] = e
+}
+
+// rejected returns the ranges that only this host rejects.
+func (c *podCIDRs) rejected() (found []netip.Prefix) {
+	for _, p := range c.summary.Problems {
+		prefix, err := netip.ParsePrefix(p.Value)
+		if err == nil && p.Kind == overlay.HostOverlap && !c.routed[prefix] {
+			found = append(found, prefix)
 		}
+	}
+	return found
+}
+
+// takeEdits returns the pending edits and forgets them. It returns nil while the topology is incomplete.
+func (c *podCIDRs) takeEdits() map[netip.Prefix]cidrEdit {
+	c.mu.Lock()
+	defer c.mu.Unlock()
+
+	if !isComplete(c.summary) {
+		return nil
+	}
+	edits := c.pending
+	c.pending = map[netip.Prefix]cidrEdit{}
+	return edits
+}
+
+// deliver passes edits to a sink, and deletes the former Pod CIDRs that have expired.
+func (c *podCIDRs) deliver(sink policy.Objects[policy.PodCIDR], edits map[netip.Prefix]cidrEdit, now time.Time) {
+	first := c.leftAt == nil
+	if first {
+		c.leftAt = map[netip.Prefix]time.Time{}
+	}
+
+	var changed []policy.PodCIDR
+	var added []netip.Prefix
+	for prefix, e := range edits {
+		if e.current == nil {
+			if e.existed {
+				c.leftAt[prefix] = now
+			}
+			continue
+		}
+
+		changed = append(changed, *e.current)
+		if !e.existed {
+			added = append(added, prefix)
+			delete(c.leftAt, prefix)
+		}
+	}
+	if first {
+		sink.Replace(changed)
+		return
 	}
 
 	var expired []policy.PodCIDR
@@ -81,40 +162,36 @@ func (c *podCIDRs) deliver(sink policy.Objects[policy.PodCIDR], t overlay.Topolo
 			expired = append(expired, policy.PodCIDR{Prefix: prefix})
 		case slices.ContainsFunc(added, prefix.Overlaps):
 			// Drop the reserved addresses: a pod on the new node may get the former gateway's IP.
-			changed[prefix] = policy.PodCIDR{Prefix: prefix}
+			changed = append(changed, policy.PodCIDR{Prefix: prefix})
 		}
 	}
 
-	sink.Set(slices.Collect(maps.Values(changed))...)
+	sink.Set(changed...)
 	if len(expired) > 0 { // each call compiles the rules
 		sink.Delete(expired...)
 	}
 }
 
-// podCIDRsIn returns the Pod CIDRs of t, skipping the peers that are unchanged in other.
-//
-// It omits the nodes that the planner has rejected network-wide, because no node routes to their pods. A range that
-// only this host rejects is included without a node, because it may hold both pods and other hosts.
-func podCIDRsIn(t, other overlay.Topology) map[netip.Prefix]policy.PodCIDR {
-	all := map[netip.Prefix]policy.PodCIDR{}
-	for _, p := range t.Problems {
-		prefix, err := netip.ParsePrefix(p.Value)
-		inUse := slices.Contains(peerOf(t, p.Node).PodCIDRs, prefix)
-		if err == nil && p.Kind == overlay.HostOverlap && !inUse {
-			all[prefix] = policy.PodCIDR{Prefix: prefix}
+// deliverTopology passes all Pod CIDRs of a topology to a sink, even if it is incomplete.
+func deliverTopology(sink policy.Objects[policy.PodCIDR], t overlay.Topology) {
+	c := newPodCIDRs()
+	c.record(overlay.Change{Added: t.Peers}, t)
+	c.deliver(sink, c.pending, time.Now())
+}
+
+// podCIDRsIn returns the Pod CIDRs of some nodes. self may be nil.
+func podCIDRsIn(self *overlay.Peer, peers []overlay.Peer) (all []policy.PodCIDR) {
+	add := func(node overlay.Peer) {
+		for _, prefix := range node.PodCIDRs {
+			all = append(all, podCIDROf(node.Name, prefix, node.Underlay, node.Public))
 		}
 	}
 
-	add := func(node overlay.Peer) {
-		for _, prefix := range node.PodCIDRs {
-			all[prefix] = podCIDROf(node.Name, prefix, node.Underlay, node.Public)
-		}
+	if self != nil {
+		add(*self)
 	}
-	add(*t.Self)
-	for _, node := range t.Peers {
-		if !node.Equal(peerOf(other, node.Name)) {
-			add(node)
-		}
+	for _, peer := range peers {
+		add(peer)
 	}
 	return all
 }
