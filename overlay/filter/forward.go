@@ -118,6 +118,14 @@ func (f *Backend) forwardPending() bool {
 	return !right
 }
 
+// OpenedChains describes the chains whose drop policy [Config].AcceptForward overrides, as of the last observation or
+// [Backend.Obstacles]. That policy no longer keeps other hosts from pods, host ports and NodePorts.
+func (f *Backend) OpenedChains() []string {
+	f.forwardCheck.mu.Lock()
+	defer f.forwardCheck.mu.Unlock()
+	return slices.Clone(f.forwardCheck.cache.Opened)
+}
+
 // Apply implements [reconcile.Store].
 func (s forward) Apply(_ context.Context, _ string, want forwardState, _ *forwardState) error {
 	a := &s.backend.forwardCheck

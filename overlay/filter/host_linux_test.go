@@ -350,6 +350,51 @@ func TestObstaclesOfDirectPaths(t *testing.T) {
 	require.Regexp(t, "drops packets between the pods of this node and of other nodes;", s.a.obstacles()[0])
 }
 
+func TestAFamilyWithoutANextHopStaysInTheTunnel(t *testing.T) {
+	t.Parallel()
+	s := newSite(t, filter.Config{})
+	s.a.peer.Path, s.b.peer.Path = overlay.Direct, overlay.Direct
+	s.b.peer.Alternate = netip.Addr{}
+	s.setNodes(s.a, s.b)
+	s.a.ns.Run("ip6tables -A FORWARD -i eth0 -s fd00::/16 -j DROP")
+	require.Empty(t, s.a.obstacles())
+
+	s.a.ns.Run("iptables -A FORWARD -i eth0 -j DROP; ip6tables -A FORWARD -i cnikit.5000 -j DROP")
+	s.a.backend.ExpireObstacles()
+	found, err := s.a.backend.Obstacles("pod", "cnikit.5000")
+	require.NoError(t, err)
+	require.Len(t, found, 2)
+	require.True(t, found[0].Direct, found[0].Message)
+	require.False(t, found[1].Direct, found[1].Message)
+}
+
+func TestOnlyChainsThatDropAreOpened(t *testing.T) {
+	t.Parallel()
+	for accepts, want := range map[bool][]string{false: nil, true: {"chain FORWARD in the nftables table ip filter"}} {
+		n := newSite(t, filter.Config{AcceptForward: accepts}).a
+		n.ns.Run("iptables-nft -P FORWARD DROP; ip6tables-nft -A FORWARD -j ACCEPT")
+		n.obstacles()
+		require.Equal(t, want, n.backend.OpenedChains())
+
+		n.ns.Run("iptables-nft -P FORWARD ACCEPT")
+		n.obstacles()
+		require.Empty(t, n.backend.OpenedChains())
+	}
+}
+
+// The note about an opened chain recommends such a rule.
+func TestClosingOpenedHostPortsIsAnAdvisory(t *testing.T) {
+	t.Parallel()
+	n := newSite(t, filter.Config{AcceptForward: true}).a
+	n.ns.Run("nft add table inet cnikit_hostports; iptables -A FORWARD -m conntrack --ctstate ESTABLISHED -j ACCEPT")
+	n.ns.Run("iptables -A FORWARD -i eth0 -j DROP; iptables -P FORWARD DROP")
+
+	found, err := n.backend.Obstacles("pod", "cnikit.5000")
+	require.NoError(t, err)
+	require.Len(t, found, 1)
+	require.Equal(t, reconcile.Advisory, found[0].Finding.Level, found[0].Message)
+}
+
 func TestAcceptForward(t *testing.T) {
 	t.Parallel()
 	s := newSite(t, filter.Config{AcceptForward: true})

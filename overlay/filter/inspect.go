@@ -65,6 +65,7 @@ type Obstacle struct {
 	Message string // names the chain, the packets, and the rules that the firewall needs
 	Option  string // the field of [Config] that removes the obstacle, too: "AcceptForward", "Tracking" or ""
 	Legacy  bool   // the chain drops packets in iptables-legacy, which AcceptForward does not change
+	Direct  bool   // it drops packets that take direct routes to or from other nodes
 
 	Finding reconcile.Finding // Message with a code; the subject is the chain
 }
@@ -88,7 +89,7 @@ type inspector struct {
 // podLink and tunnelLink name the interfaces that lead to the pods of this node and of other nodes; for routed pods,
 // podLink is any name that begins with "veth".
 // A chain that keeps pods from their own node is an advisory, because that may be intended. So is one that only stops
-// sockets that are bound to another node's IP, which are rare.
+// sockets that are bound to another node's IP, which are rare, or that closes the host ports which AcceptForward opened.
 // A rule that cannot be evaluated is assumed to let packets pass. It also looks for IPVS services on the tunnel's port.
 //
 // An empty tunnelLink means the device in the description of the backend, and without a tunnel the link of the routes
@@ -217,7 +218,7 @@ func (f *Backend) podObstacles(all *paths, results []firewall.Result, pending bo
 	}
 
 	var causes []cause
-	cut := map[cause][]string{}
+	cut, direct := map[cause][]string{}, map[cause]bool{}
 	for i, result := range results {
 		for _, b := range result.Blocks {
 			b.Peer = netip.Addr{}
@@ -228,6 +229,7 @@ func (f *Backend) podObstacles(all *paths, results []firewall.Result, pending bo
 			if !slices.Contains(cut[c], all.names[i]) {
 				cut[c] = append(cut[c], all.names[i])
 			}
+			direct[c] = direct[c] || slices.Contains(all.direct, i)
 		}
 	}
 
@@ -243,13 +245,17 @@ func (f *Backend) podObstacles(all *paths, results []firewall.Result, pending bo
 		}
 
 		level := reconcile.Warning
-		if slices.Equal(cut[c], []string{fromBoundSockets}) {
+		switch {
+		case slices.Equal(cut[c], []string{toHostPorts}) && len(f.OpenedChains()) > 0: // the documented remedy
+			level = reconcile.Advisory
+			fix = "unless that is intended, accept forwarded packets to the pods' container ports"
+		case slices.Equal(cut[c], []string{fromBoundSockets}):
 			level = reconcile.Advisory
 			fix = "few programs do that; if yours do, accept packets that the host forwards from " + all.tunnel
 		}
 
 		o := blockedBy(c.Block, codes.FirewallDropsPods, enumerate(cut[c]), fix, option)
-		o.Finding.Level = level
+		o.Finding.Level, o.Direct = level, direct[c]
 		found = append(found, o)
 	}
 	return found
@@ -316,6 +322,7 @@ type paths struct {
 
 	packets []firewall.Packet
 	names   []string // of the path of each packet
+	direct  []int    // the indexes of the packets that take direct routes
 }
 
 // add adds the first packet of a connection and its reply. If its port is unknown, a firewall that passes some ports
@@ -342,7 +349,7 @@ func (p *paths) addFamily(own netip.Prefix) {
 		p.addPeers(own, p.tunnel, []overlay.Peer{{PodCIDRs: []netip.Prefix{own}}})
 	}
 	p.addPeers(own, p.tunnel, p.samples[tunnelPath])
-	p.addPeers(own, p.routes.linkTo(p.samples[directPath]), p.samples[directPath])
+	p.addDirectPeers(own)
 
 	if routed := strings.HasPrefix(p.pods, "veth"); routed || p.routes.filtersBridge(p.pods, pod.Is4()) {
 		p.addBetweenPods("between the pods of this node",
@@ -353,7 +360,7 @@ func (p *paths) addFamily(own netip.Prefix) {
 		p.add("from pods to addresses outside of the cluster",
 			firewall.Packet{In: p.pods, Out: link, Src: pod, Dst: outside, SNAT: p.masquerade})
 		if p.hostPorts {
-			p.add("to host ports", firewall.Packet{In: link, Out: p.pods, Src: outside, Dst: pod, DNAT: true})
+			p.add(toHostPorts, firewall.Packet{In: link, Out: p.pods, Src: outside, Dst: pod, DNAT: true})
 		}
 	}
 
@@ -361,8 +368,32 @@ func (p *paths) addFamily(own netip.Prefix) {
 		firewall.Packet{Path: firewall.Output, Out: p.pods, Src: own.Addr().Next(), Dst: pod})
 }
 
-// fromBoundSockets names the only packets of a node that enter the tunnel with the node's IP.
-const fromBoundSockets = "to pods from sockets that are bound to another node's IP"
+// These paths may be closed on purpose.
+const (
+	toHostPorts = "to host ports"
+
+	// fromBoundSockets names the only packets of a node that enter the tunnel with the node's IP.
+	fromBoundSockets = "to pods from sockets that are bound to another node's IP"
+)
+
+// addDirectPeers adds the packets of the peers with direct routes. A family without a next hop stays in the tunnel.
+func (p *paths) addDirectPeers(own netip.Prefix) {
+	var direct, tunneled []overlay.Peer
+	for _, peer := range p.samples[directPath] {
+		if hostnet.DirectGateway(p.self, peer, own.Addr()).IsValid() {
+			direct = append(direct, peer)
+		} else {
+			tunneled = append(tunneled, peer)
+		}
+	}
+	p.addPeers(own, p.tunnel, tunneled)
+
+	first := len(p.packets)
+	p.addPeers(own, p.routes.linkTo(direct), direct)
+	for i := first; i < len(p.packets); i++ {
+		p.direct = append(p.direct, i)
+	}
+}
 
 // addPeers adds the packets from and to peers behind one interface.
 func (p *paths) addPeers(own netip.Prefix, link string, peers []overlay.Peer) {

@@ -91,7 +91,7 @@ func (d *desired) addPeer(c Config, self, p overlay.Peer) error {
 			r.MTU = max(r.MTU, hostnet.MinIPv6MTU)
 		}
 
-		if via := directGateway(self, p, src); via.IsValid() {
+		if via := hostnet.DirectGateway(self, p, src); via.IsValid() {
 			r.Via, r.Direct = ipOf(via), true
 		} else {
 			d.neighbors[r.Via] = neighbor{MAC: p.MAC}
@@ -106,19 +106,6 @@ func (d *desired) addPeer(c Config, self, p overlay.Peer) error {
 		d.routes[key] = r
 	}
 	return errors.Join(errs...)
-}
-
-// directGateway returns the next hop for direct routes in the same IP family as like, or the zero Addr for the tunnel.
-// Both nodes make the same choice. The kernel accepts an IPv6 gateway for IPv4, but not the reverse.
-func directGateway(self, p overlay.Peer, like netip.Addr) netip.Addr {
-	switch {
-	case p.Path != overlay.Direct:
-	case like.Is4() || p.Underlay.Is6():
-		return p.Underlay
-	case self.Alternate.Is6() && p.Alternate.Is6():
-		return p.Alternate
-	}
-	return netip.Addr{}
 }
 
 // omitDefault returns 0 if a port or VNI equals the device's, as the kernel does in a forwarding entry.

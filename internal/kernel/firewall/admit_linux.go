@@ -29,14 +29,15 @@ func (f *Firewall) Admits(cache *Cache, owner string, a Admission) (bool, error)
 		return cache.admitted, nil
 	}
 
-	changes, err := f.planAdmit(s, owner, a)
+	plan, err := f.planAdmit(s, owner, a)
 	if err != nil {
 		return false, fmt.Errorf("read firewall: %w", err)
 	}
 
 	cache.generation, cache.expires = s.generation, s.expires
 	cache.admission = a
-	cache.admitted = len(changes) == 0
+	cache.admitted = len(plan.changes) == 0
+	cache.Opened = plan.opened
 	return cache.admitted, nil
 }
 
@@ -51,12 +52,12 @@ func (f *Firewall) Admit(owner string, a Admission) error {
 	}
 	defer s.close()
 
-	changes, err := f.planAdmit(s, owner, a)
+	plan, err := f.planAdmit(s, owner, a)
 	if err != nil {
 		return fmt.Errorf("read firewall: %w", err)
 	}
 
-	for c, batch := range changes {
+	for c, batch := range plan.changes {
 		if refused := batch.Commit(); refused != nil {
 			err = errors.Join(err, fmt.Errorf("change %s: %w", c, refused))
 		}
@@ -64,14 +65,19 @@ func (f *Firewall) Admit(owner string, a Admission) error {
 	return err
 }
 
-// planAdmit returns a transaction for each chain that [Firewall.Admit] has to change.
-func (f *Firewall) planAdmit(s *reader, owner string, a Admission) (changes map[chainName]*nft.Batch, err error) {
+// An admitPlan is the work of [Firewall.Admit].
+type admitPlan struct {
+	changes map[chainName]*nft.Batch
+	opened  []string // the chains that have the rules afterward
+}
+
+func (f *Firewall) planAdmit(s *reader, owner string, a Admission) (admitPlan, error) {
 	bases, err := f.bases(s)
 	if err != nil {
-		return nil, err
+		return admitPlan{}, err
 	}
 
-	changes = map[chainName]*nft.Batch{}
+	plan := admitPlan{changes: map[chainName]*nft.Batch{}}
 	for _, b := range bases {
 		if b.hook != nft.Forward {
 			continue
@@ -82,16 +88,19 @@ func (f *Firewall) planAdmit(s *reader, owner string, a Admission) (changes map[
 		if b.drops {
 			want = acceptRules(c.family, owner, a)
 		}
+		if len(want) > 0 {
+			plan.opened = append(plan.opened, c.String())
+		}
 
 		batch, err := s.planChain(c, owner, want)
 		if err != nil {
-			return nil, err
+			return admitPlan{}, err
 		}
 		if batch != nil {
-			changes[c] = batch
+			plan.changes[c] = batch
 		}
 	}
-	return changes, nil
+	return plan, nil
 }
 
 // planChain returns the transaction that replaces the owner's rules in a chain, or nil if they are up to date. It

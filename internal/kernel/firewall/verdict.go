@@ -213,6 +213,9 @@ type Cache struct {
 	// CPU time does not.
 	Rest time.Duration
 
+	// Opened describes the chains that have or need the rules of [Firewall.Admit], as of the last [Firewall.Admits].
+	Opened []string
+
 	generation uint32    // the nftables generation ID, which is never 0
 	expires    time.Time // when the results expire even if the generation stays; zero means never
 	packets    []Packet

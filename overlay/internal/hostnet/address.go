@@ -17,6 +17,19 @@ func TunnelAddress(node overlay.Peer, like netip.Addr) netip.Addr {
 	return netip.Addr{}
 }
 
+// DirectGateway returns the next hop for direct routes in the same IP family as like, or the zero Addr for the tunnel.
+// Both nodes make the same choice. The kernel accepts an IPv6 gateway for IPv4, but not the reverse.
+func DirectGateway(self, p overlay.Peer, like netip.Addr) netip.Addr {
+	switch {
+	case p.Path != overlay.Direct:
+	case like.Is4() || p.Underlay.Is6():
+		return p.Underlay
+	case self.Alternate.Is6() && p.Alternate.Is6():
+		return p.Alternate
+	}
+	return netip.Addr{}
+}
+
 // HostPrefix returns the prefix that contains only a.
 func HostPrefix(a netip.Addr) netip.Prefix { return netip.PrefixFrom(a, a.BitLen()) }
 
