@@ -53,8 +53,9 @@ const (
 // Firewall and flowtable
 const (
 	FirewallDropsTunnel  = "firewall-drops-tunnel" // the host's firewall drops packets of the tunnel
-	FirewallDropsPods    = "firewall-drops-pods"   // the host's firewall drops packets from or to pods; an advisory if that only affects [sockets bound to a node's IP](prepare-hosts.md#firewalld)
+	FirewallDropsPods    = "firewall-drops-pods"   // the host's firewall drops packets from or to pods; an advisory if that only affects [sockets bound to a node's IP](prepare-hosts.md#firewalld), or host ports that `acceptForward` had opened
 	FirewallShieldsNode  = "firewall-shields-node" // the host's firewall keeps pods from their own node, which may be intended
+	FirewallOpened       = "firewall-opened"       // `acceptForward` overrides a chain's drop policy, so host ports and NodePorts [are open](prepare-hosts.md#forward-with-the-policy-drop); a note
 	FirewallUnreadable   = "firewall-unreadable"   // the host's rules cannot be read
 	TunnelNeedsNAT       = "tunnel-needs-nat"      // a NAT rule applies to packets for other nodes, but the tunnel is untracked
 	TunnelTracked        = "tunnel-tracked"        // packets of the tunnel use conntrack entries

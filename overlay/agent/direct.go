@@ -15,6 +15,8 @@ import (
 	"github.com/cnikit/cnikit/overlay/agent/internal/host"
 	"github.com/cnikit/cnikit/overlay/agent/internal/probe"
 	"github.com/cnikit/cnikit/overlay/agent/internal/status"
+	"github.com/cnikit/cnikit/overlay/filter"
+	"github.com/cnikit/cnikit/overlay/internal/hostnet"
 	"github.com/cnikit/cnikit/reconcile"
 )
 
@@ -27,9 +29,10 @@ type directGuard struct {
 	agent *agent
 	node  *Node
 
-	tunneled map[netip.Prefix]bool // the routes of the earlier agent's tunnel
-	resumed  bool                  // the earlier agent's trial had not ended
-	onTrial  atomic.Bool           // peers may have left the tunnel, so the rollout waits for their answers
+	tunneled map[netip.Prefix]bool             // the routes of the earlier agent's tunnel
+	resumed  bool                              // the earlier agent's trial had not ended
+	onTrial  atomic.Bool                       // peers may have left the tunnel, so the rollout waits for their answers
+	firewall atomic.Pointer[reconcile.Finding] // why this host drops the packets of direct routes, or nil
 }
 
 func (a *agent) startDirectGuard(n *Node) (Hooks, error) {
@@ -51,6 +54,14 @@ func (a *agent) startDirectGuard(n *Node) (Hooks, error) {
 func (g *directGuard) blockers() reconcile.Findings {
 	if !g.onTrial.Load() {
 		return nil
+	}
+
+	if cause := g.firewall.Load(); cause != nil {
+		return reconcile.Findings{{
+			Level: reconcile.Blocker, Code: codes.DirectRoutesBlocked, Subject: "-direct",
+			Message: "this host's firewall blocks the new direct routes: " + cause.Message,
+			Fix:     "roll back, or " + cause.Fix + " on all nodes",
+		}}
 	}
 	return reconcile.Findings{{
 		Level: reconcile.Blocker, Code: codes.DirectRoutesBlocked, Subject: "-direct",
@@ -74,6 +85,10 @@ func (g *directGuard) run(ctx context.Context) error {
 		}
 
 		sample := probe.Sample(g.candidates(t), 0)
+		if g.onTrial.Load() && !g.checkFirewall() {
+			continue
+		}
+
 		reached, blocked := probe.Reach(ctx, *t.Self, sample)
 		mostAnswer := 2*len(reached) > len(sample)
 		if mostAnswer {
@@ -95,12 +110,27 @@ func (g *directGuard) run(ctx context.Context) error {
 	return nil
 }
 
+// checkFirewall reports whether this host's firewall passes the packets of direct routes. The probes cannot tell,
+// because they run between the hosts and never meet a FORWARD chain.
+func (g *directGuard) checkFirewall() bool {
+	var cause *reconcile.Finding
+	obstacles, _ := g.agent.firewallObstacles() // unreadable rules leave the decision to the probes
+	if i := slices.IndexFunc(obstacles, func(o filter.Obstacle) bool { return o.Direct }); i >= 0 {
+		cause = &obstacles[i].Finding
+	}
+
+	if g.firewall.Swap(cause) != cause {
+		g.node.Refresh()
+	}
+	return cause == nil
+}
+
 // candidates returns the peers that have left the tunnel. If none has to, it ends the trial, and returns all direct
 // peers.
 func (g *directGuard) candidates(t overlay.Topology) []overlay.Peer {
 	inTunnel := func(peer overlay.Peer, routes map[netip.Prefix]bool) bool {
 		return slices.ContainsFunc(peer.PodCIDRs, func(cidr netip.Prefix) bool {
-			canLeave := peer.Address(cidr.Addr()).IsValid() && t.Self.Address(cidr.Addr()).IsValid()
+			canLeave := hostnet.DirectGateway(*t.Self, peer, cidr.Addr()).IsValid()
 			return routes[cidr] && canLeave
 		})
 	}

@@ -276,10 +276,15 @@ func (a *agent) startFirewall(*Node) (Hooks, error) {
 	}}, nil
 }
 
-// firewallFindings returns a finding for each of the host's chains that drops the network's packets.
-func (a *agent) firewallFindings() (found reconcile.Findings, err error) {
+func (a *agent) firewallObstacles() ([]filter.Obstacle, error) {
 	const samplePod = "veth00000000"
-	obstacles, err := a.backend.Obstacles(cmp.Or(a.opts.files.UsedBridge(), samplePod), a.description.Device)
+	return a.backend.Obstacles(cmp.Or(a.opts.files.UsedBridge(), samplePod), a.description.Device)
+}
+
+// firewallFindings returns a finding for each of the host's chains that drops the network's packets, or would without
+// -accept-forward.
+func (a *agent) firewallFindings() (found reconcile.Findings, err error) {
+	obstacles, err := a.firewallObstacles()
 
 	flags := map[string]string{
 		"AcceptForward": ", or run the agent with -accept-forward", "Tracking": ", or run the agent with -track-tunnel=auto",
@@ -291,6 +296,15 @@ func (a *agent) firewallFindings() (found reconcile.Findings, err error) {
 		}
 		f.Fix += flags[o.Option]
 		found = append(found, f)
+	}
+
+	for _, chain := range a.backend.OpenedChains() {
+		found = append(found, reconcile.Finding{
+			Level: reconcile.Note, Code: codes.FirewallOpened, Subject: chain,
+			Message: "-accept-forward overrides the drop policy of " + chain +
+				", so other hosts can reach pods, host ports and NodePorts unless a rule in that chain drops them",
+			Fix: `to close them, add such a rule, like "ufw route deny in on eth0"; see docs/run/prepare-hosts.md first`,
+		})
 	}
 	return found, err
 }

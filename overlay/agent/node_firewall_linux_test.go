@@ -52,6 +52,8 @@ func TestTheAgentBesideAFirewall(t *testing.T) {
 	r := a.check(t, exitFindings)
 	r.has(t, "fail", "filter", unknown)
 	r.has(t, "note", "filter", finding("tunnel-drops", "", " 0 of pods"))
+	r.has(t, "note", "firewall", finding("firewall-opened", "chain FORWARD in the nftables table ip filter"))
+	requireFinding(t, a.warned(t, unknown).NoteFindings, finding("firewall-opened", "", "NodePorts"))
 
 	require.NoError(t, p.del(t))
 	a.stop(t)

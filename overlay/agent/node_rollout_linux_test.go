@@ -194,6 +194,24 @@ func TestARolloutStopsAtDirectRoutesThatTheNetworkDrops(t *testing.T) {
 	c.requireMesh(t)
 }
 
+func TestARolloutStopsAtDirectRoutesThatTheHostsFirewallDrops(t *testing.T) {
+	long(t)
+	c := newCluster(t, 2).up(t)
+	a := c.hosts[0]
+	a.do(t, "iptables -A FORWARD -i eth0 -j REJECT")
+	c.requireMesh(t)
+
+	a.replace(t, "-direct=same-link")
+	a.warned(t, finding("firewall-drops-pods", ""))
+	a.stopsRollout(t, finding("direct-routes-blocked", "-direct", "chain FORWARD"))
+
+	// Pods still cannot reach the outside, but direct routes did not cause that.
+	a.do(t, "iptables -I FORWARD -s 10.244.0.0/16,192.0.2.2 -j ACCEPT", "ip route replace default via 192.0.2.254")
+	a.serves(t, strictProbe, "200 OK")
+	a.warned(t, finding("firewall-drops-pods", "", "outside"))
+	c.requireMesh(t)
+}
+
 func TestTheRollbackOfAStalledTunnelChangeRestoresTheNode(t *testing.T) {
 	long(t)
 	for change, family := range map[string]int{"-vni=6000": 0, "-port=4799": 1} {

@@ -47,7 +47,8 @@ translateSources: false
 directRoutes: never
 
 # Accepts packets from and to the node's Pod CIDRs and tunnel at the end of each FORWARD chain whose policy is drop, as
-# on hosts with Docker or ufw. Turn it off if you rely on that policy to limit pods. See SECURITY.md.
+# on hosts with Docker or ufw. That also opens host ports and NodePorts. Turn it off if you rely on that policy to limit
+# pods. See SECURITY.md.
 acceptForward: true
 
 # How pods are attached. bridge needs the kernel module br_netfilter. ptp routes to each pod, and costs slightly less.
