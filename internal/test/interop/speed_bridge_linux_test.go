@@ -26,6 +26,7 @@ type scenario struct {
 	name       string
 	fs         string // of the leases
 	masquerade bool
+	dualStack  bool
 	pods       int // that are attached already
 }
 
@@ -67,6 +68,52 @@ func BenchmarkBesideBridge(b *testing.B) {
 	times := interleave(42, all)
 	for _, s := range scenarios {
 		b.Run(s.name, times[s.name].report)
+	}
+}
+
+// BenchmarkDeleteBesideConnections reports the CPU time of a dual-stack DEL on a node with 100,000 conntrack entries.
+func BenchmarkDeleteBesideConnections(b *testing.B) {
+	paths, s := bridgePaths(b), scenario{name: "connections", fs: "tmpfs", dualStack: true}
+	host := newNS(b)
+	trackConnections(b, host, 50_000)
+
+	var all []measurement
+	for name := range paths {
+		n := s.node(b, paths, name)
+		n.ns = host
+		all = append(all, measurement{s.name, func(times samples) {
+			pod := &timedPod{ns: newNS(b)}
+			_, err := n.add(pod)
+			require.NoError(b, err)
+
+			del, err := n.del(pod)
+			require.NoError(b, err)
+			times.add(name+"-CPU", del.cpu)
+		}})
+	}
+	interleave(11, all)[s.name].report(b)
+}
+
+// trackConnections creates conntrack entries in both IP families.
+func trackConnections(b *testing.B, ns *netns.NS, perFamily int) {
+	const setUp = `ip link set lo up &&
+		nft 'table inet t { chain c { type filter hook output priority 0; ct state new; }; }' &&
+		echo 600 >/proc/sys/net/netfilter/nf_conntrack_udp_timeout`
+	require.NoError(b, ns.Do(exec.Command("sh", "-c", setUp).Run))
+
+	for _, ip := range []net.IP{{127, 0, 0, 1}, net.IPv6loopback} {
+		require.NoError(b, ns.Do(func() error {
+			socket, err := net.ListenUDP("udp", &net.UDPAddr{IP: ip})
+			if err != nil {
+				return err
+			}
+			defer socket.Close()
+
+			for port := 1; port <= perFamily && err == nil; port++ {
+				_, err = socket.WriteTo([]byte{0}, &net.UDPAddr{IP: ip, Port: port})
+			}
+			return err
+		}))
 	}
 }
 
@@ -151,10 +198,15 @@ func (s scenario) node(b *testing.B, paths map[string]string, name string) plugi
 	require.NotEmpty(b, parent, "no directory is on %s", s.fs)
 	ipam := map[string]string{"reference": "host-local", "ours": "cnikit-ipam"}[name]
 	leases := dataDir(b, parent)
+	ranges := `"subnet":"10.1.0.0/16"`
+	if s.dualStack {
+		ranges = `"ranges":[[{` + ranges + `}],[{"subnet":"fd00:1::/64"}]]`
+	}
+
 	return pluginNode{
 		ns: newNS(b), path: paths[name], leases: leases,
 		keys: fmt.Sprintf(`"cniVersion":"1.0.0","name":"pods","type":"bridge","isGateway":true,"ipMasq":%t,
-		"ipam":{"type":%q,"dataDir":%q,"subnet":"10.1.0.0/16"}`, s.masquerade, ipam, leases),
+		"ipam":{"type":%q,"dataDir":%q,%s}`, s.masquerade, ipam, leases, ranges),
 	}
 }
 

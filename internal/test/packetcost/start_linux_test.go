@@ -255,20 +255,15 @@ func (r *podNode) cpu() float64 {
 	return float64(used.Nano()) / 1e6
 }
 
-// BenchmarkAgentCPU reports what an idle agent uses, and what one event adds to that.
+// BenchmarkAgentCPU reports what an idle agent uses, and what one more pod adds to that.
 func BenchmarkAgentCPU(b *testing.B) {
 	const events = 10
-	startPod := func(r *podNode, _ int) { r.fill(1) }
-	addNode := func(r *podNode, i int) { r.putPeer(5000 + i) }
 	nodes := []struct {
 		name string
 		*podNode
-		event func(*podNode, int)
 	}{
-		{"pods", withAgent(b, 2).fill(fullNode), startPod},
-		{"isolated", withAgent(b, 2, isolation()).fill(fullNode), startPod},
-		{"100-nodes", withAgent(b, 100), addNode},
-		{"5000-nodes", withAgent(b, 5000), addNode},
+		{"pods", withAgent(b, 2).fill(fullNode)},
+		{"isolated", withAgent(b, 2, isolation()).fill(fullNode)},
 	}
 	during := func(do func()) (used []float64, seconds float64) {
 		began := time.Now()
@@ -285,10 +280,10 @@ func BenchmarkAgentCPU(b *testing.B) {
 	time.Sleep(aftermath)
 	idle, idleSeconds := during(func() { time.Sleep(30 * time.Second) })
 	busy, busySeconds := during(func() {
-		for i := range events {
+		for range events {
 			for _, n := range nodes {
-				n.event(n.podNode, i)
-				time.Sleep(600 * time.Millisecond)
+				n.fill(1)
+				time.Sleep(1200 * time.Millisecond)
 			}
 		}
 		time.Sleep(aftermath)

@@ -67,8 +67,6 @@ func summary(r *results) []row {
 			trip("default"), trip("ptp"), trip("direct-ptp")),
 		item("**Slower with NetworkPolicy:** for isolated pods, the ratios are %s for ADD and %s for a round trip.",
 			add("isolated"), trip("isolated")),
-		item("**Large clusters:** a new node costs each agent %s ms of CPU with 100 nodes, and %s ms with 5,000.",
-			r.of("AgentCPU/100-nodes")("event-ms"), r.of("AgentCPU/5000-nodes")("event-ms")),
 	}
 }
 
@@ -108,10 +106,8 @@ func podStart(r *results) []row {
 }
 
 func agent(r *results) []row {
-	rows := []row{{"the agent's CPU, ms", "idle, per second", "one more pod or node"}}
-	for _, node := range []variant{
-		{"110 pods", "pods"}, {"110 isolated pods", "isolated"}, {"100 nodes", "100-nodes"}, {"5,000 nodes", "5000-nodes"},
-	} {
+	rows := []row{{"the agent's CPU, ms", "idle, per second", "one more pod"}}
+	for _, node := range []variant{{"110 pods", "pods"}, {"110 isolated pods", "isolated"}} {
 		m := r.of("AgentCPU/" + node.name)
 		rows = append(rows, row{node.text, m("idle-ms/s"), m("event-ms")})
 	}

@@ -107,15 +107,22 @@ func (h *host) do(command string) string {
 }
 
 func (h *host) start(flags ...string) {
-	log, err := os.Create(h.path("log"))
-	require.NoError(h, err)
-	defer log.Close()
-	agent := h.ns.Command(context.WithoutCancel(h.Context()), filepath.Join(h.bin, "cnikit-agent"), append([]string{
+	// The agents of even hosts request streamed lists, like agents with a newer client-go.
+	env := append(slices.Clip(h.env), fmt.Sprint("KUBE_FEATURE_WatchListClient=", h.number%2 == 0))
+	h.launch("cnikit-agent", env, append([]string{
 		"run", "-node", name(h.number), "-source", "kube", "-kubeconfig", h.path("kubeconfig"),
 		"-conf-dir", h.path("net.d"), "-data-dir", h.path("leases"), "-status-file", h.run + "/status.json",
 	}, flags...)...)
-	// The agents of even hosts request streamed lists, like agents with a newer client-go.
-	agent.Env = append(slices.Clip(h.env), fmt.Sprint("KUBE_FEATURE_WatchListClient=", h.number%2 == 0))
+}
+
+// launch starts a program as the host's agent.
+func (h *host) launch(program string, env []string, args ...string) {
+	log, err := os.Create(h.path("log"))
+	require.NoError(h, err)
+	defer log.Close()
+
+	agent := h.ns.Command(context.WithoutCancel(h.Context()), filepath.Join(h.bin, program), args...)
+	agent.Env = env
 	agent.Stdout, agent.Stderr = log, log
 	require.NoError(h, agent.Start())
 	h.agent = agent

@@ -54,7 +54,7 @@ func TestAPIServer(t *testing.T) {
 
 // scene is a scenario on the shared API server.
 type scene struct {
-	*testing.T
+	testing.TB
 	cluster *cluster.Cluster
 	bin     string // directory of the agent and the plugin
 	token   string // of the deployment's ServiceAccount
@@ -66,10 +66,10 @@ type scene struct {
 	env        []string            // of agents
 }
 
-func start(t *testing.T) *scene {
+func start(t testing.TB) *scene {
 	testenv.Root(t)
 	testenv.Kernel(t, testenv.Bridge, testenv.Veth, testenv.VXLAN)
-	s := &scene{T: t, bin: t.TempDir()}
+	s := &scene{TB: t, bin: t.TempDir()}
 	build := exec.CommandContext(t.Context(), "go", "build", "-C", example, "-ldflags=-w", "-o", s.bin,
 		"./cnikit-agent", "./cnikit-bridge")
 	build.Env = append(os.Environ(), "CGO_ENABLED=0")
@@ -94,20 +94,25 @@ func (s *scene) run(name string, scenario func(*scene)) {
 	if s.Failed() { // the API server may be broken
 		return
 	}
-	s.Run(name, func(t *testing.T) {
-		s := &scene{T: t, cluster: s.cluster, bin: s.bin, token: s.token, macs: map[int]overlay.MAC{}}
-		t.Cleanup(func() { // after the agents have ended
-			for _, ns := range s.namespaces {
-				require.NoError(t, ns.Remove())
-			}
-		})
-		s.connect()
-		require.NoError(t, s.core.Nodes().DeleteCollection(t.Context(), metav1.DeleteOptions{}, metav1.ListOptions{}))
-		var err error
-		s.underlay, err = cnitest.NewUnderlay(s.namespace(), 1500)
-		require.NoError(t, err)
-		scenario(s)
+	s.TB.(*testing.T).Run(name, func(t *testing.T) { scenario(s.fresh(t)) })
+}
+
+// fresh returns a scene without Nodes and hosts on the same API server.
+func (s *scene) fresh(t testing.TB) *scene {
+	next := &scene{TB: t, cluster: s.cluster, bin: s.bin, token: s.token, macs: map[int]overlay.MAC{}}
+	t.Cleanup(func() { // after the agents have ended
+		for _, ns := range next.namespaces {
+			require.NoError(t, ns.Remove())
+		}
 	})
+
+	next.connect()
+	require.NoError(t, next.core.Nodes().DeleteCollection(t.Context(), metav1.DeleteOptions{}, metav1.ListOptions{}))
+
+	var err error
+	next.underlay, err = cnitest.NewUnderlay(next.namespace(), 1500)
+	require.NoError(t, err)
+	return next
 }
 
 func (s *scene) connect() { s.core = typed.NewForConfigOrDie(s.cluster.Config()) }
