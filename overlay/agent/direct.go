@@ -59,8 +59,9 @@ func (g *directGuard) blockers() reconcile.Findings {
 	if cause := g.firewall.Load(); cause != nil {
 		return reconcile.Findings{{
 			Level: reconcile.Blocker, Code: codes.DirectRoutesBlocked, Subject: "-direct",
-			Message: "this host's firewall blocks the new direct routes: " + cause.Message,
-			Fix:     "roll back, or " + cause.Fix + " on all nodes",
+			Message: "this host's firewall blocks the new direct routes, by " + cause.Subject,
+			Fix: "roll back, or let the firewalls of all nodes forward packets from the cluster's Pod CIDRs and nodes; " +
+				"see docs/run/prepare-hosts.md",
 		}}
 	}
 	return reconcile.Findings{{

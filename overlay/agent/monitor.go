@@ -303,7 +303,7 @@ func (a *agent) firewallFindings() (found reconcile.Findings, err error) {
 			Level: reconcile.Note, Code: codes.FirewallOpened, Subject: chain,
 			Message: "-accept-forward overrides the drop policy of " + chain +
 				", so other hosts can reach pods, host ports and NodePorts unless a rule in that chain drops them",
-			Fix: `to close them, add such a rule, like "ufw route deny in on eth0"; see docs/run/prepare-hosts.md first`,
+			Fix: "if they should be closed and you have no such rule yet, see docs/run/prepare-hosts.md",
 		})
 	}
 	return found, err
