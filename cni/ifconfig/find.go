@@ -1,14 +1,15 @@
 package ifconfig
 
 import (
+	"bytes"
 	"errors"
 	"fmt"
 	"io/fs"
 	"slices"
-	"strings"
 
 	"github.com/cnikit/cnikit/cni"
 	"github.com/cnikit/cnikit/cni/netif"
+	"github.com/cnikit/cnikit/internal/inet"
 )
 
 // InContainer calls fn with the container's namespace and its interface CNI_IFNAME. The handles are closed when fn
@@ -134,7 +135,7 @@ func isAttachedLink[C any](r *cni.Request[C], link, end netif.Link) bool {
 		return true
 	}
 	if named {
-		return listed.MAC == "" || hasMAC(link, listed)
+		return inet.MAC(listed.MAC) == nil || hasMAC(link, listed)
 	}
 
 	// These kinds take their MAC address from another interface, so it does not identify them.
@@ -186,7 +187,7 @@ func listedEnd[C any](r *cni.Request[C], node *netif.Namespace) (netif.Link, err
 }
 
 func hasMAC(link netif.Link, listed cni.Interface) bool {
-	return listed.MAC != "" && strings.EqualFold(listed.MAC, link.MAC.String())
+	return len(link.MAC) > 0 && bytes.Equal(inet.MAC(listed.MAC), link.MAC)
 }
 
 // otherEnd returns the node's end of an interface in pod.

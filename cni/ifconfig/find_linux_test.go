@@ -92,6 +92,10 @@ func TestHostEnd(t *testing.T) {
 			r.NetNS.Gone, r.PrevResult = true, r.PrevResult.Clone()
 			r.PrevResult.Interfaces[0].Name = "other"
 		}, "", netif.ErrNotFound},
+		"a number in mac, as from AWS": {first, func(r *request) {
+			r.PrevResult = r.PrevResult.Clone()
+			r.PrevResult.Interfaces[0].MAC, r.PrevResult.Interfaces[1].MAC = "", "254"
+		}, "first", nil},
 		"not a pair":      {first, func(r *request) { r.Command, r.IfName = cni.CommandAdd, "lo" }, "", netif.ErrWrongKind},
 		"not to the node": {first, func(r *request) { r.Command, r.IfName = cni.CommandAdd, "net3" }, "", netif.ErrWrongKind},
 	} {

@@ -1,6 +1,7 @@
 package loopback
 
 import (
+	"bytes"
 	"context"
 	"errors"
 	"fmt"
@@ -8,10 +9,10 @@ import (
 	"net"
 	"net/netip"
 	"slices"
-	"strings"
 
 	"github.com/cnikit/cnikit/cni"
 	"github.com/cnikit/cnikit/cni/netif"
+	"github.com/cnikit/cnikit/internal/inet"
 	"github.com/cnikit/cnikit/internal/kernel/netns"
 )
 
@@ -109,10 +110,11 @@ func othersNeedLoopback(r *request) bool {
 	defer pod.Close()
 
 	own, _ := r.PrevResult.Interface(r.IfName, r.NetNS.Path)
+	mac := inet.MAC(own.MAC)
 	links, err := pod.Links()
 	return err != nil || slices.ContainsFunc(links, func(l netif.Link) bool {
 		// Compare the MAC address too, because another container may have reused the namespace's path.
-		ours := l.Name == r.IfName && (own.MAC == "" || strings.EqualFold(own.MAC, l.MAC.String()))
+		ours := l.Name == r.IfName && (mac == nil || bytes.Equal(mac, l.MAC))
 		return l.Up && l.Name != lo && !ours
 	})
 }

@@ -68,3 +68,9 @@ func Checksum(data []byte) uint16 {
 	}
 	return ^uint16(sum)
 }
+
+// MAC parses the "mac" of a CNI result, and returns nil for any other text. AWS's plugin stores numbers there.
+func MAC(text string) net.HardwareAddr {
+	mac, _ := net.ParseMAC(text)
+	return mac
+}

@@ -10,6 +10,7 @@ import (
 
 	"github.com/cnikit/cnikit/cni"
 	"github.com/cnikit/cnikit/internal/disk"
+	"github.com/cnikit/cnikit/internal/inet"
 )
 
 // Record has the fields of server.Attachment, which documents them.
@@ -39,7 +40,7 @@ func Describe(r *cni.Request[struct{}], netns string) Record {
 	if index < 0 {
 		return a
 	}
-	a.MAC = prev.Interfaces[index].MAC
+	a.MAC = inet.MAC(prev.Interfaces[index].MAC).String()
 	a.Addresses = append(prev.Addresses(index), a.Addresses...)
 
 	// The host-side interface is listed directly before the container's, or else directly after it.
