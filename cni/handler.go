@@ -19,18 +19,18 @@ type handler[C any] struct{ plugin Plugin[C] }
 func (h handler[C]) Handle(ctx context.Context, inv Invocation) ([]byte, error) {
 	var out []byte
 	inv, log := h.openLog(inv)
-	err := recoverPanic(inv.Log, func() (err error) {
+	err := recoverPanic(withPod(inv.Log, inv), func() (err error) {
 		out, err = h.serve(ctx, inv)
 		return err
 	})
 	if err != nil {
 		newest := h.plugin.Versions[len(h.plugin.Versions)-1]
 		failed := AsError(maskNotFound(err)).report(peekVersion(inv.Config, newest))
-		log.close(failed)
+		log.close(ctx, failed)
 		return nil, failed
 	}
 
-	log.close(nil)
+	log.close(ctx, nil)
 	return out, nil
 }
 

@@ -4,10 +4,13 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"io/fs"
 	"log/slog"
 	"os"
 	"path/filepath"
 	"time"
+
+	"github.com/cnikit/cnikit/internal/flock"
 )
 
 // LogOptions configure a log of the plugin in addition to [Invocation].Log. That log is
@@ -16,13 +19,17 @@ import (
 //
 //	{"type": "example", "log": {"file": "/var/log/example.log", "level": "debug"}}
 type LogOptions struct {
-	// File is an absolute path of a file that exists or can be created; empty: no file.
+	// File is an absolute path; empty: no file. Missing directories are created. At 10 MiB,
+	// the next request renames the file to File + ".old", replacing the previous one.
 	// Records are appended with one write each, so that many processes may share the
 	// file. It is opened for each request, so a file that was moved away is created
 	// again. Requests are served even if the file cannot be written.
 	File  string     `json:"file,omitempty"`
 	Level slog.Level `json:"level,omitempty"` // of the file: debug, info (default), warn or error
 }
+
+// maxLogSize limits a log file, because nothing else rotates it on a node.
+const maxLogSize = 10 << 20
 
 // open opens the file; nil if File is empty.
 func (o LogOptions) open() (*os.File, error) {
@@ -33,11 +40,48 @@ func (o LogOptions) open() (*os.File, error) {
 	if !filepath.IsAbs(o.File) {
 		return nil, errors.New("the path is not absolute")
 	}
-	if info, err := os.Stat(o.File); err == nil && !info.Mode().IsRegular() {
-		return nil, fmt.Errorf("it is not a regular file but %s", info.Mode().Type()) // a FIFO may block
+
+	info, err := os.Stat(o.File)
+	switch {
+	case err != nil:
+		err = os.MkdirAll(filepath.Dir(o.File), 0o755)
+	case !info.Mode().IsRegular():
+		err = fmt.Errorf("it is not a regular file but %s", info.Mode().Type()) // a FIFO may block
+	case info.Size() >= maxLogSize:
+		err = rotateLog(o.File)
+	}
+	if err != nil {
+		return nil, err
 	}
 
 	return os.OpenFile(o.File, os.O_WRONLY|os.O_APPEND|os.O_CREATE, 0o600)
+}
+
+// rotateLog moves a full log aside, unless another process does. Requests that have it open finish in the old file.
+func rotateLog(path string) error {
+	if target, err := filepath.EvalSymlinks(path); err == nil {
+		path = target
+	}
+
+	// Without the lock, a second process could replace the old log with the new, empty one.
+	if flock.Supported {
+		lock, err := flock.TryLock(func() (*os.File, error) { return os.Open(path) })
+		if errors.Is(err, flock.ErrHeld) || errors.Is(err, fs.ErrNotExist) {
+			return nil
+		}
+		if err != nil {
+			return err
+		}
+		defer flock.Unlock(lock)
+	}
+
+	if info, err := os.Stat(path); err != nil || info.Size() < maxLogSize {
+		return err
+	}
+	if os.Rename(path, path+".old") != nil { // as for a file that is a mount point
+		return os.Truncate(path, 0)
+	}
+	return nil
 }
 
 // requestLog is the plugin's own log file, open for one request.
@@ -45,6 +89,7 @@ type requestLog struct {
 	file  *os.File
 	log   *slog.Logger
 	began time.Time
+	level slog.Level // of a success
 }
 
 // openLog opens the log file of the configuration, as far as the configuration decodes,
@@ -52,6 +97,9 @@ type requestLog struct {
 func (h handler[C]) openLog(inv Invocation) (Invocation, *requestLog) {
 	inv.Log = inv.logger()
 	r := &requestLog{began: time.Now()}
+	if inv.Command == CommandStatus { // runtimes ask every few seconds
+		r.level = slog.LevelDebug
+	}
 	if h.plugin.Log == nil || inv.Command == "" || inv.Command == CommandVersion {
 		return inv, r
 	}
@@ -79,11 +127,21 @@ func (h handler[C]) withRequestAttrs(log *slog.Logger, inv Invocation, network s
 	if inv.Command.attaches() {
 		log = log.With("container", inv.ContainerID, "ifname", inv.IfName)
 	}
+	return withPod(log, inv)
+}
+
+// withPod adds the pod's name to a logger, if the runtime is Kubernetes.
+func withPod(log *slog.Logger, inv Invocation) *slog.Logger {
+	args, _ := ParseArgs(inv.Args) // the handler reports the error
+	if name, _ := args.Get("K8S_POD_NAME"); name != "" {
+		namespace, _ := args.Get("K8S_POD_NAMESPACE")
+		log = log.With("pod", namespace+"/"+name)
+	}
 	return log
 }
 
 // close logs the outcome of the request and closes the file.
-func (r *requestLog) close(err *Error) {
+func (r *requestLog) close(ctx context.Context, err *Error) {
 	if r.file == nil {
 		return
 	}
@@ -92,7 +150,7 @@ func (r *requestLog) close(err *Error) {
 	if err != nil {
 		r.log.Error("request failed", "took", took, "code", uint(err.Code), "error", err.Error())
 	} else {
-		r.log.Info("request served", "took", took)
+		r.log.Log(ctx, r.level, "request served", "took", took)
 	}
 
 	_ = r.file.Close() // a request does not fail because of its log

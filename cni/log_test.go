@@ -118,9 +118,9 @@ func TestLogFile(t *testing.T) {
 
 func TestLogFileThatCannotBeUsed(t *testing.T) {
 	for name, c := range map[string]struct{ file, want string }{
-		"relative":        {"log", "the path is not absolute"},
-		"a directory":     {os.TempDir(), "it is not a regular file but d"},
-		"in no directory": {"/nowhere/log", "no such file or directory"},
+		"relative":     {"log", "the path is not absolute"},
+		"a directory":  {os.TempDir(), "it is not a regular file but d"},
+		"below a file": {"/dev/null/log", "not a directory"},
 	} {
 		t.Run(name, func(t *testing.T) {
 			a, _ := runLogged(t, logged(nil), "ADD", c.file, `"info"`)
@@ -165,6 +165,69 @@ func TestLogFileIsShared(t *testing.T) {
 	for _, line := range lines {
 		assert.Equal(t, 1, strings.Count(line, "time="), "%s", line)
 	}
+}
+
+func TestAFullLogIsRotatedOnceByConcurrentRequests(t *testing.T) {
+	const full, requests = 10 << 20, 16
+	file := filepath.Join(t.TempDir(), "log")
+	h := logged(nil).Handler()
+	inv := cni.Invocation{Command: cni.CommandStatus, Config: []byte(network("1.1.0", `"log":{"file":"`+file+`"}`))}
+
+	for range 10 {
+		require.NoError(t, os.WriteFile(file, nil, 0o600))
+		require.NoError(t, os.Truncate(file, full))
+		var all sync.WaitGroup
+		for range requests {
+			all.Go(func() {
+				_, err := h.Handle(t.Context(), inv)
+				assert.NoError(t, err)
+			})
+		}
+		all.Wait()
+
+		old, err := os.ReadFile(file + ".old")
+		require.NoError(t, err)
+		current, err := os.ReadFile(file)
+		require.NoError(t, err)
+		require.GreaterOrEqual(t, len(old), full)
+		require.Less(t, len(current), full)
+		require.Equal(t, requests, bytes.Count(append(old[full:], current...), []byte("msg=found")))
+	}
+}
+
+func TestAFullLogThatCannotBeRenamedIsEmptied(t *testing.T) {
+	file := filepath.Join(t.TempDir(), "log")
+	require.NoError(t, os.WriteFile(file, make([]byte, 10<<20), 0o600))
+	require.NoError(t, os.Mkdir(file+".old", 0o700))
+
+	_, log := runLogged(t, logged(nil), "DEL", file, `"info"`)
+	require.True(t, strings.HasPrefix(log, "time="))
+}
+
+func TestAGoodStatusIsLoggedOnlyForDebugging(t *testing.T) {
+	for level, want := range map[string]bool{`"info"`: false, `"debug"`: true} {
+		_, log := runLogged(t, logged(nil), "STATUS", filepath.Join(t.TempDir(), "log"), level)
+		require.Equal(t, want, strings.Contains(log, "request served"), level)
+	}
+}
+
+func TestEachLineInANewDirectoryNamesThePod(t *testing.T) {
+	file := filepath.Join(t.TempDir(), "new", "directory", "log")
+	p := logged(nil)
+	p.Del = func(_ context.Context, r *cni.Request[loggedConfig]) error {
+		r.Log.Info("working")
+		panic("boom")
+	}
+
+	_, err := p.Handler().Handle(t.Context(), cni.Invocation{
+		Command: cni.CommandDel, ContainerID: "c1", IfName: "eth0", Args: "K8S_POD_NAMESPACE=shop;K8S_POD_NAME=db",
+		Config: []byte(network("1.1.0", `"log":{"file":"`+file+`"}`)),
+	})
+	require.Error(t, err)
+
+	log, err := os.ReadFile(file)
+	require.NoError(t, err)
+	require.Regexp(t, `^(.* pod=shop/db.*\n){3}$`, string(log))
 }
 
 // A built-in delegate logs to the same place as its caller.

@@ -142,7 +142,7 @@ type Request[C any] struct {
 	PrevResult *Result         // nil: absent, or unreadable during a cleanup
 	Valid      []Attachment    // GC: the attachments that must stay; everything else is stale (see [Plugin].GC)
 
-	// Log has the plugin, the command, the network and the attachment as attributes. It
+	// Log has the plugin, the command, the network, the attachment and the pod as attributes. It
 	// writes to Invocation.Log, which is standard error in a program, and to the file
 	// of Plugin.Log. The handler sets it; it is never nil then.
 	Log *slog.Logger
