@@ -218,6 +218,10 @@ func owner(r *cni.Request[Config]) ipam.Owner {
 
 // add reads and checks all inputs before it reserves an address.
 func (s server) add(ctx context.Context, r *cni.Request[Config]) (*cni.Result, error) {
+	if err := checkWhereaboutsBounds(r.RawConfig); err != nil {
+		return nil, err
+	}
+
 	a, sets, err := s.openWithRanges(ctx, r)
 	if err != nil {
 		return nil, err

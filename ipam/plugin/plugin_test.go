@@ -41,6 +41,34 @@ func TestNew(t *testing.T) {
 	plugintest.RequireCode(t, check("fd00:1::2/64"), CodeLeaseLost)
 }
 
+func TestOnlyAddRefusesTheBoundsOfWhereabouts(t *testing.T) {
+	const (
+		subnet = `"subnet":"10.1.0.0/24"`
+		theirs = `"range_start":"10.1.0.200","range_end":"10.1.0.220"`
+		start  = `"rangeStart":"10.1.0.200"`
+	)
+
+	for keys, refused := range map[string]string{
+		subnet + "," + theirs:                                   "ipam.range_start",
+		subnet + "," + theirs + "," + start:                     "ipam.range_end",
+		`"ranges":[[{` + subnet + "," + theirs + `}]]`:          "ipam.ranges[0][0].range_start",
+		`"ranges":[[{` + subnet + `}]],` + theirs + "," + start: "ipam.range_start",
+	} {
+		n := newNetwork(t)
+		both := n.config(subnet + "," + theirs + "," + start + `,"rangeEnd":"10.1.0.220"`)
+		require.Equal(t, []string{"10.1.0.200/24"}, n.add(t, "old", both))
+
+		_, err := n.call(t, cni.CommandAdd, "new", n.config(keys))
+		plugintest.RequireCode(t, err, cni.CodeInvalidConfig)
+		require.ErrorContains(t, err, refused)
+		require.ErrorContains(t, err, "rangeStart")
+
+		require.NoError(t, n.do(t, cni.CommandStatus, "", n.config(keys)))
+		require.NoError(t, n.do(t, cni.CommandDel, "old", n.config(keys)))
+		require.Empty(t, n.leases(t))
+	}
+}
+
 func TestDel(t *testing.T) {
 	n := newNetwork(t)
 	config := n.config(dualStack)
