@@ -257,7 +257,7 @@ soak-release: components # of the last commit
 
 .PHONY: conformance
 conformance: setup-guest ## Run the kit on the reference plugins and ours, write docs/reference/conformance-results.md (root; CASES=regexp PLUGINS=regexp).
-	CNIKIT_SCALE=1 CNIKIT_CONFORMANCE=$(CONFORMANCE) CNIKIT_CONFORMANCE_CASES='$(CASES)' $(GO) test -v -count=1 -timeout 1h -run '^TestConformance$$/^of$$/$(PLUGINS)' ./cni/cnitest
+	CNIKIT_SCALE=1 CNIKIT_CONFORMANCE=$(CONFORMANCE) CNIKIT_CONFORMANCE_CASES='$(CASES)' $(GO) test -v -count=1 -timeout 1h -run '^TestConformance$$/^of$$/($(PLUGINS))' ./cni/cnitest
 
 .PHONY: bench
 bench: setup-bench ## Run the benchmarks (BENCH=regexp; BENCH=PacketTime or PacketInstructions compares a packet with flannel's).

@@ -302,7 +302,8 @@ func brokenPlugins() []brokenPlugin {
 		odd("chained", "routes-removed", "chaining/keeps-previous"),
 		b("bridge", "result-of-its-own", "chaining/behind-another"),
 		b("chained", "mtu-not-restored", "del/leaves-nothing"),
-		b("chained", "check-compares-the-dns", "chaining/check"),
+		b("chained", "check-compares-the-dns", "chaining/check").so("chaining/other-networks"),
+		b("chained", "second-ip-dropped", "chaining/other-networks"),
 
 		b("bridge", "first-directory-only", "delegation/search-path"),
 		odd("bridge", "foreign-delegate-refused", "delegation/search-path"),
@@ -352,7 +353,7 @@ func brokenPlugins() []brokenPlugin {
 			"faults/host-interfaces-removed", "faults/state-read-only", "faults/killed-del"),
 		b("bridge", "missing-interface-is-all", "faults/interface-renamed"),
 		b("bridge", "missing-bridge-fails", "faults/host-interfaces-removed"),
-		b("chained", "empty-previous-fails", "faults/previous-empty"),
+		b("chained", "empty-previous-fails", "faults/previous-empty").so("chaining/other-networks"),
 		b("chained", "previous-not-converted", "faults/previous-other-version"),
 		b("bridge", "all-of-previous-deleted", "faults/previous-foreign"),
 		b("chained", "index-without-interface", "faults/previous-nonsense"),

@@ -168,6 +168,7 @@ func caseActions() map[string]func(*caseEnv) {
 		"chaining/keeps-previous": chainingKeeps,
 		"chaining/behind-another": chainingBehind,
 		"chaining/check":          chainingCheck,
+		"chaining/other-networks": chainingNetworks,
 
 		"delegation/search-path":      delegationPath,
 		"delegation/environment":      delegationEnvironment,

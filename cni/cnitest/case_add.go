@@ -219,12 +219,18 @@ func missingEntries(before, after *cni.Result) (lost []string) {
 		}
 		return r.Interfaces[*i].Name + " in " + r.Interfaces[*i].Sandbox
 	}
+	address := func(r *cni.Result, ip cni.IP) string {
+		if ip.Interface == nil {
+			return "address " + ip.Address.String()
+		}
+		return fmt.Sprintf("address %s on %s", ip.Address, place(r, ip.Interface))
+	}
 	describe := func(r *cni.Result) (has []string) {
 		for i := range r.Interfaces {
 			has = append(has, "interface "+place(r, &i))
 		}
 		for _, ip := range r.IPs {
-			has = append(has, fmt.Sprintf("address %s on %s", ip.Address, place(r, ip.Interface)))
+			has = append(has, address(r, ip))
 		}
 		for _, route := range r.Routes {
 			has = append(has, "route to "+route.Dst.String())
@@ -236,11 +242,21 @@ func missingEntries(before, after *cni.Result) (lost []string) {
 	}
 
 	has := describe(after)
+	for _, ip := range after.IPs { // a plugin may name the interface of an IP that had none
+		has = append(has, address(after, cni.IP{Address: ip.Address}))
+	}
 	return slices.DeleteFunc(describe(before), func(what string) bool { return slices.Contains(has, what) })
 }
 
 // keepsPrevious reports the entries of ADD's prevResult that are missing from its result.
 func (p *caseEnv) keepsPrevious(a *attachment) {
+	if lost := p.lostFromPrevious(a); lost != "" {
+		p.broken("%s", lost)
+	}
+}
+
+// lostFromPrevious describes the entries of prevResult that the result lacks, or returns "".
+func (p *caseEnv) lostFromPrevious(a *attachment) string {
 	if a.previous == nil {
 		p.skip("the list has no plugin before this one")
 	}
@@ -254,8 +270,9 @@ func (p *caseEnv) keepsPrevious(a *attachment) {
 	previous.Routes = slices.DeleteFunc(previous.Routes, func(r cni.Route) bool { return len(inside.routesLike(r)) == 0 })
 
 	if lost := missingEntries(previous, a.parsed); len(lost) > 0 {
-		p.broken("prevResult has %s, the result has not: %s", strings.Join(lost, ", "), a.parsed)
+		return fmt.Sprintf("prevResult has %s, the result has not: %s", strings.Join(lost, ", "), a.parsed)
 	}
+	return ""
 }
 
 func chainingKeeps(p *caseEnv) { p.keepsPrevious(p.attached()) }

@@ -50,14 +50,7 @@ func connect(c *nl.Conn, name string, addr netip.Prefix, defaultRoute bool) erro
 		return err
 	}
 
-	link, err := c.Link(name)
-	if err != nil {
-		return err
-	}
-	gateway := addr.Masked().Addr().Next().AsSlice()
-	return c.AddRoute(&netlink.Route{
-		LinkIndex: link.Attrs().Index, Gw: gateway, Dst: inet.IPNet(netip.MustParsePrefix("0.0.0.0/0")),
-	})
+	return addRoute(c, name, netip.MustParsePrefix("0.0.0.0/0"), addr.Masked().Addr().Next())
 }
 
 // firstIfName is the usual CNI_IFNAME, and also the name of the node's uplink. No plugin would hard-code otherIfName.

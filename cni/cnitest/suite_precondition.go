@@ -51,6 +51,11 @@ func (p *caseEnv) skipIfReported(end abort, others ...string) {
 	}
 }
 
+// hasFinding reports whether one of the other cases has a finding; it runs them if necessary.
+func (p *caseEnv) hasFinding(others ...string) bool {
+	return catchAbort(func() { p.skipIfReported(abort{}, others...) }) != nil
+}
+
 // claimFailure must precede a finding about a failed call. It ends the case if a simpler one reports the same failure,
 // because this case's rule and advice would then be beside the point.
 func (p *caseEnv) claimFailure(got reply) {

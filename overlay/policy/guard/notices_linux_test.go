@@ -174,7 +174,7 @@ func TestNoticesConformWithoutAnAgent(t *testing.T) {
 		t.Run(name, func(t *testing.T) {
 			options := cnitest.Options{Strict: true}
 			if !testenv.Everything(t) {
-				options.Run = "^del/leaves-nothing$"
+				options.Run = "^(del/leaves-nothing|chaining/other-networks)$"
 			}
 			cnitest.Run(t, cnitest.Target{
 				Handler: guard.Notices(), Profile: cnitest.ProfileChained,

@@ -2,6 +2,7 @@ package main
 
 import (
 	"context"
+	"encoding/json"
 	"errors"
 	"os"
 	"path/filepath"
@@ -170,6 +171,12 @@ func rememberFailure(ctx context.Context, inv cni.Invocation, next cni.Handler) 
 func chainingFaults() map[string]fault {
 	return map[string]fault{
 		"dns-of-others-dropped": result("chained", func(_ *call, result object) { delete(result, "dns") }),
+		"second-ip-dropped": result("chained", func(_ *call, result object) {
+			var ips []json.RawMessage
+			if json.Unmarshal(result["ips"], &ips) == nil && len(ips) > 1 {
+				result["ips"], _ = json.Marshal(ips[:1])
+			}
+		}),
 		"result-of-its-own": around("bridge", cni.CommandAdd, func(inv cni.Invocation, next serve) ([]byte, error) {
 			return next(with(inv, "prevResult", nil))
 		}),
