@@ -19,6 +19,7 @@ import (
 // podSpec has the fields of the installer's pod that the tests read.
 type podSpec struct {
 	HostNetwork bool
+	Tolerations []map[string]any
 	Containers  []struct {
 		Args           []string
 		ReadinessProbe struct{ Exec struct{ Command []string } }
@@ -45,6 +46,8 @@ func readManifest(t *testing.T) podSpec {
 func TestManifestGivesTheInstallerWhatItNeeds(t *testing.T) {
 	pod := readManifest(t)
 	require.True(t, pod.HostNetwork, "without hostNetwork, a broken plugin blocks its own repair")
+	require.Contains(t, pod.Tolerations, map[string]any{"operator": "Exists"},
+		"unless it tolerates all taints, pods on some nodes start without the plugin")
 	require.Equal(t, []string{plugin().Type, "ready"}, pod.Containers[0].ReadinessProbe.Exec.Command)
 
 	onNode := map[string]string{}
@@ -89,10 +92,14 @@ func TestManifestHasAWorkingConfiguration(t *testing.T) {
 	args := readManifest(t).Containers[0].Args
 	keys := map[string]any{"name": "net", "type": plugin().Type}
 	require.NoError(t, json.Unmarshal([]byte(args[slices.Index(args, "-config")+1]), &keys))
-	config, err := json.Marshal(keys)
-	require.NoError(t, err)
 
-	target := cnitest.Target{Handler: plugin().Handler(), Config: config, Profile: cnitest.ProfileChained}
-	_, err = cnitest.NewLifecycle(t, target).Run()
-	require.NoError(t, err)
+	// The pod network chooses the version. Many flannel and Calico clusters have 0.3.1.
+	for _, version := range []string{"0.3.1", "0.4.0", "1.0.0", "1.1.0"} {
+		keys["cniVersion"] = version
+		config, err := json.Marshal(keys)
+		require.NoError(t, err)
+
+		_, err = cnitest.NewLifecycle(t, target(string(config))).Run()
+		require.NoError(t, err, version)
+	}
 }
