@@ -57,7 +57,7 @@ func podNetworks() []podNetwork {
 					{"dst": "198.18.1.1/32"}, {"dst": "0.0.0.0/0", "gw": "198.18.1.1"}]}`,
 		},
 		{ // projectcalico/cni-plugin, pkg/k8s and pkg/dataplane/linux
-			name: "Calico (lists only the node's interface; a /32 with a link-local gateway)", hostMAC: calicoMAC,
+			name: "Calico (a /32; lists neither the pod's interface nor its link-local gateway)", hostMAC: calicoMAC,
 			result: `{"interfaces": [{"name": "$HOST"}], ` + calicoIPs + `}`,
 		},
 		{ // the same before September 2018

@@ -58,7 +58,10 @@ func TestAcceptsOtherNetworks(t *testing.T) {
 	cnitest.Need(t)
 	report, err := cnitest.Examine(t.Context(), target(conf), cnitest.Options{Run: "chaining/other-networks"})
 	require.NoError(t, err)
-	require.Empty(t, report.Notes)
+	require.Equal(t, 1, report.Count(cnitest.Kept), "see TestConformance")
+	for _, refusal := range report.Notes {
+		t.Error(refusal)
+	}
 }
 
 // The suite runs again on the executable, which is also killed, and called with a broken environment.

@@ -21,9 +21,10 @@ type podSpec struct {
 	HostNetwork bool
 	Tolerations []map[string]any
 	Containers  []struct {
-		Args           []string
-		ReadinessProbe struct{ Exec struct{ Command []string } }
-		VolumeMounts   []struct{ Name, MountPath string }
+		Args            []string
+		ReadinessProbe  struct{ Exec struct{ Command []string } }
+		SecurityContext struct{ SELinuxOptions struct{ Type string } }
+		VolumeMounts    []struct{ Name, MountPath string }
 	}
 	Volumes []struct {
 		Name     string
@@ -49,6 +50,8 @@ func TestManifestGivesTheInstallerWhatItNeeds(t *testing.T) {
 	require.Contains(t, pod.Tolerations, map[string]any{"operator": "Exists"},
 		"unless it tolerates all taints, pods on some nodes start without the plugin")
 	require.Equal(t, []string{plugin().Type, "ready"}, pod.Containers[0].ReadinessProbe.Exec.Command)
+	require.Equal(t, "spc_t", pod.Containers[0].SecurityContext.SELinuxOptions.Type,
+		"with SELinux, other types may not write to the node's directories")
 
 	onNode := map[string]string{}
 	for _, mount := range pod.Containers[0].VolumeMounts {
