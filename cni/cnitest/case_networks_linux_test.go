@@ -28,7 +28,9 @@ func behindNetworks(t *testing.T, do func(*bareRequest) error) *cnitest.Report {
 		Add: func(_ context.Context, r *bareRequest) (*cni.Result, error) { return r.PrevResult, do(r) },
 	}
 
-	target := cnitest.Target{Handler: plugin.Handler(), Profile: cnitest.ProfileChained, Config: []byte(`{"type": "mine"}`)}
+	target := cnitest.Target{
+		Handler: plugin.Handler(), Profile: cnitest.ProfileChained, Config: []byte(`{"type": "mine"}`),
+	}
 	report, err := cnitest.Examine(t.Context(), target, cnitest.Options{Strict: true, Run: "^chaining/other-networks$"})
 	require.NoError(t, err)
 	return report

@@ -89,7 +89,8 @@ type inspector struct {
 // podLink and tunnelLink name the interfaces that lead to the pods of this node and of other nodes; for routed pods,
 // podLink is any name that begins with "veth".
 // A chain that keeps pods from their own node is an advisory, because that may be intended. So is one that only stops
-// sockets that are bound to another node's IP, which are rare, or that closes the host ports which AcceptForward opened.
+// sockets that are bound to another node's IP, which are rare, or that closes the host ports which
+// AcceptForward opened.
 // A rule that cannot be evaluated is assumed to let packets pass. It also looks for IPVS services on the tunnel's port.
 //
 // An empty tunnelLink means the device in the description of the backend, and without a tunnel the link of the routes
