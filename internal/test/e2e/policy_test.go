@@ -165,6 +165,8 @@ const listAgents = "grep -slx cnikit-agent /proc/[0-9]*/comm | cut -d/ -f3"
 
 func (k *knocks) testAgentKilled(t *testing.T) {
 	n := k.nodes[1]
+	resident := k.runPods(t, "resident", n)[0] // a node's first pod always waits for the agent
+
 	require.NoError(t, n.StopKubelet(t.Context())) // which would start the agent again
 	shellOn(t, n, "kill -KILL $("+listAgents+")")
 	require.NoError(t, k.apps.DaemonSets(namespace).Delete(t.Context(), daemonSet, metav1.DeleteOptions{}))
@@ -181,6 +183,7 @@ func (k *knocks) testAgentKilled(t *testing.T) {
 	k.apply(t, manifest(t, "cnikit.yaml")...)
 	k.settled(t)
 	k.awaitJob(t, closed, "killed", n)
+	k.deletePods(t, resident.name)
 }
 
 func (k *knocks) testReboot(t *testing.T) {
