@@ -2,6 +2,7 @@ package cni
 
 import (
 	"encoding"
+	"encoding/json"
 	"fmt"
 	"reflect"
 	"slices"
@@ -68,6 +69,33 @@ func (a Args) String() string {
 		pieces[i] = arg.Key + "=" + arg.Value
 	}
 	return strings.Join(pieces, ";")
+}
+
+// Pod is what a container runtime tells a plugin about a Kubernetes pod. For its labels, containers and Namespace, see
+// [github.com/cnikit/cnikit/cni/kubepod].
+type Pod struct {
+	Namespace, Name string
+	UID             string // of a static pod: not the UID of its mirror in the API
+
+	// Annotations is nil unless the plugin's configuration declares the capability
+	// "io.kubernetes.cri.pod-annotations" and the runtime supports it. Whoever creates the pod chooses them.
+	Annotations map[string]string
+}
+
+// Pod returns the pod of the request. It is the zero value outside Kubernetes, and for STATUS and GC.
+func (r *Request[C]) Pod() Pod {
+	var config struct {
+		RuntimeConfig struct {
+			Annotations map[string]string `json:"io.kubernetes.cri.pod-annotations"`
+		}
+	}
+	_ = json.Unmarshal(r.RawConfig, &config) // runtimes write only strings there
+
+	pod := Pod{Annotations: config.RuntimeConfig.Annotations}
+	pod.Namespace, _ = r.Args.Get("K8S_POD_NAMESPACE")
+	pod.Name, _ = r.Args.Get("K8S_POD_NAME")
+	pod.UID, _ = r.Args.Get("K8S_POD_UID")
+	return pod
 }
 
 // delegateArgs returns CNI_ARGS for a delegate. The delegate may not know its caller's arguments,

@@ -167,3 +167,15 @@ func ExampleDecodeArgs() {
 	// default web-0 <nil>
 	// invalid CNI_ARGS: MAC="02:00:00:00:00:01": is unknown to this plugin; leave it out, or add IgnoreUnknown=true
 }
+
+func ExampleRequest_Pod() {
+	args, _ := cni.ParseArgs("K8S_POD_NAMESPACE=shop;K8S_POD_NAME=web-0;K8S_POD_UID=0b8a6f3e")
+	r := &cni.Request[struct{}]{
+		Args:      args,
+		RawConfig: []byte(`{"runtimeConfig": {"io.kubernetes.cri.pod-annotations": {"example.com/tier": "gold"}}}`),
+	}
+
+	pod := r.Pod()
+	fmt.Println(pod.Namespace, pod.Name, pod.UID, pod.Annotations["example.com/tier"])
+	// Output: shop web-0 0b8a6f3e gold
+}

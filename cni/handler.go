@@ -89,7 +89,7 @@ func (h handler[C]) request(inv Invocation) (*Request[C], error) {
 	}
 
 	r := &Request[C]{
-		Command: inv.Command, ContainerID: inv.ContainerID, IfName: inv.IfName, Path: inv.Path,
+		Command: inv.Command, ContainerID: inv.ContainerID, IfName: inv.IfName, Path: inv.Path, Env: inv.Env,
 		CNIVersion: e.version, Network: e.network, Type: e.typ, RawConfig: inv.Config, Valid: e.valid,
 		Log: log, inv: inv, delegates: h.plugin.Delegates,
 	}

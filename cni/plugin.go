@@ -133,6 +133,7 @@ type Request[C any] struct {
 	NetNS       NetNS
 	Args        Args
 	Path        []string // directories with plugins
+	Env         []string // the other environment variables, as "KEY=value"
 
 	CNIVersion string // of the configuration, and so of the result
 	Network    string // the "name" key
