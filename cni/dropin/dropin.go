@@ -1,5 +1,6 @@
-// Package dropin lets a chained plugin install itself behind any pod network. Call [Main] instead of [cni.Main], and
-// run the same executable in a DaemonSet; "cnikit-init plugin" generates such a project.
+// Package dropin lets a plugin install itself: a chained plugin behind any pod network, and a main or IPAM plugin as an
+// executable alone. Call [Main] instead of [cni.Main], and run the same executable in a DaemonSet; cnikit-init
+// generates such projects.
 //
 // The installer never edits a conflist. It writes a drop-in, a file in the directory that is named after the network,
 // which containerd 2.1 and CRI-O 1.33 append to the network's plugins. It needs Linux and write access to the runtime's
@@ -28,9 +29,9 @@ import (
 
 const usage = `usage: %s COMMAND [FLAGS]
 
-  install    add this CNI plugin to the node's pod network, and keep it there until stopped
-  ready      fail with the reason unless the runtime has loaded the plugin
-  uninstall  take the plugin out of the pod network
+  install    install this CNI plugin on the node, and repair its files until stopped
+  ready      check that the plugin is installed and usable, and print the reason if not
+  uninstall  remove the plugin from the pod network
 
 Run a command with -h to see its flags.
 `
@@ -38,9 +39,9 @@ Run a command with -h to see its flags.
 // Main is [cni.Main] for a plugin that is also its own installer. name is the plugin's type, and so the name of its
 // executable on the node. A runtime passes no arguments; with arguments, Main runs one of these commands and exits:
 //
-//	install [-config JSON] [-conf-dir DIR] [-bin-dir DIR] [-status-file FILE]
+//	install [-config JSON | -executable-only] [-conf-dir DIR] [-bin-dir DIR] [-status-file FILE]
 //	ready [-status-file FILE]
-//	uninstall [-wait] [-conf-dir DIR] [-status-file FILE]
+//	uninstall [-wait] [-executable-only] [-conf-dir DIR] [-bin-dir DIR] [-status-file FILE]
 //
 // install first passes the configuration to the handler's STATUS, so the plugin must support CNI 1.1.0. If the
 // configuration is invalid, it exits without a change; a plugin that is merely unavailable is installed. It then keeps
@@ -51,15 +52,45 @@ Run a command with -h to see its flags.
 // uninstall removes the drop-in, and refuses while an installer runs. The executable stays, because the runtime may be
 // about to call it.
 //
+// -executable-only is for plugins that a conflist or a NetworkAttachmentDefinition names. It writes no drop-in, ignores
+// -conf-dir, and works with any runtime and CNI version.
+//
 // The exit code is 1 after a failure, and 2 for a wrong command line.
-func Main(name string, h cni.Handler) {
+func Main(name string, h cni.Handler) { MainWith(name, h, noPrerequisite{}) }
+
+// A Prerequisite is something that a plugin needs on the node, such as the credentials of
+// [github.com/cnikit/cnikit/cni/kubepod]. Its methods are called from one goroutine, and get the path at which the
+// installer sees the node's copy of the executable.
+type Prerequisite interface {
+	// AddFlags adds flags to the command install.
+	AddFlags(*flag.FlagSet)
+
+	// Ensure is called every few seconds. Nothing is installed before its first success. Later errors make the
+	// installer unready, but it still repairs its files.
+	Ensure(ctx context.Context, executable string) error
+
+	// Remove is called by uninstall, after the drop-in is gone. It succeeds if there is nothing to remove.
+	Remove(executable string) error
+}
+
+type noPrerequisite struct{}
+
+func (noPrerequisite) AddFlags(*flag.FlagSet)               {}
+func (noPrerequisite) Ensure(context.Context, string) error { return nil }
+func (noPrerequisite) Remove(string) error                  { return nil }
+
+// MainWith is [Main] for a plugin with a prerequisite, which must not be nil.
+func MainWith(name string, h cni.Handler, p Prerequisite) {
 	if len(os.Args) < 2 {
 		cni.Main(h)
 	}
 
+	in := newInstaller(name, h)
+	in.prerequisite = p
+
 	//nolint:forbidigo // a process starts here
 	ctx, stop := signal.NotifyContext(context.Background(), syscall.SIGTERM, os.Interrupt)
-	code := newInstaller(name, h).execute(ctx, os.Args[1:], os.Stderr)
+	code := in.execute(ctx, os.Args[1:], os.Stderr)
 	stop()
 	os.Exit(code)
 }
@@ -70,20 +101,22 @@ func (in *installer) execute(ctx context.Context, args []string, stderr io.Write
 	flags.SetOutput(stderr)
 	in.log = slog.New(slog.NewTextHandler(stderr, nil))
 
-	// All commands accept the paths, so that a script can pass the same ones to each.
+	// All commands accept these flags, so that a script can pass the same ones to each.
 	flags.StringVar(&in.confDir, "conf-dir", "/etc/cni/net.d", "the runtime's `directory` of conflists")
 	flags.StringVar(&in.binDir, "bin-dir", "/opt/cni/bin", "the runtime's `directory` of plugins")
 	flags.StringVar(&in.statusFile, "status-file", "/run/"+in.name+".status", "the `file` that the command ready reads")
+	flags.BoolVar(&in.executableOnly, "executable-only", false, "manage no drop-in, as for a main or IPAM plugin")
 
 	var run func() error
 	switch args[0] {
 	case "install":
-		config := flags.String("config", "{}", "the plugin's configuration, as a `JSON` object")
+		config := flags.String("config", noConfig, "the plugin's configuration, as a `JSON` object")
+		in.prerequisite.AddFlags(flags)
 		run = func() error { return in.install(ctx, *config) }
 	case "ready":
 		run = in.checkReady
 	case "uninstall":
-		stay := flags.Bool("wait", false, "afterwards be ready and wait for SIGTERM, as a DaemonSet's pod must")
+		stay := flags.Bool("wait", false, "keep running until SIGTERM afterward, for use in a DaemonSet")
 		run = func() error { return in.uninstall(ctx, *stay) }
 	case "help", "-h", "-help", "--help":
 		fmt.Fprintf(stderr, usage, in.name)
@@ -103,8 +136,8 @@ func (in *installer) execute(ctx context.Context, args []string, stderr io.Write
 		return 2
 	}
 	for _, name := range []string{"conf-dir", "bin-dir", "status-file"} {
-		if path := flags.Lookup(name).Value.String(); !filepath.IsAbs(path) {
-			fmt.Fprintf(stderr, "-%s=%q: is not an absolute path; start it with a slash\n", name, path)
+		if err := resolvePath(flags.Lookup(name).Value); err != nil {
+			fmt.Fprintf(stderr, "-%s: %v\n", name, err)
 			return 2
 		}
 	}
@@ -114,6 +147,19 @@ func (in *installer) execute(ctx context.Context, args []string, stderr io.Write
 		return 1
 	}
 	return 0
+}
+
+// resolvePath makes the value of a flag absolute.
+func resolvePath(value flag.Value) error {
+	if value.String() == "" {
+		return errors.New("is empty; set a path, or omit the flag")
+	}
+
+	path, err := filepath.Abs(value.String())
+	if err != nil {
+		return err
+	}
+	return value.Set(path)
 }
 
 // A status is the content of the status file.

@@ -9,6 +9,7 @@ import (
 	"os/exec"
 	"path/filepath"
 	"strings"
+	"sync/atomic"
 	"syscall"
 	"testing"
 	"time"
@@ -228,7 +229,8 @@ func TestCommandLine(t *testing.T) {
 	c := newNode(t, "new").container("tag")
 	for args, want := range map[string]string{
 		"-h": "0 usage:", "install -h": "0 Usage", "deploy": `2 unknown command "deploy"`,
-		"install -wait": "2 flag", "install {}": `2 argument "{}"`, "uninstall -conf-dir=net.d": "2 -conf-dir",
+		"install -wait": "2 flag", "install {}": `2 argument "{}"`, "uninstall -conf-dir=": "2 -conf-dir",
+		`install -executable-only -config={"tag":"a"}`:         "1 -config",
 		`install -config={"tag":"a"} -status-file=/dev/null/a`: "(?s)1 .*set -status-file",
 		"uninstall -conf-dir=/dev/null/a":                      "1 .*check that -conf-dir",
 	} {
@@ -256,4 +258,97 @@ func TestUninstallWarnsOfADirectoryWithoutTheDropIn(t *testing.T) {
 	var log strings.Builder
 	require.Zero(t, newInstaller("mine", nil).execute(t.Context(), args, &log))
 	require.Contains(t, log.String(), "found no drop-in")
+}
+
+func TestRelativePaths(t *testing.T) {
+	c := newNode(t, "new").container("tag")
+	t.Chdir(c.binDir)
+	c.paths = append(c.paths, "-bin-dir=.")
+	assert.Equal(t, "net a", c.install("a").awaitReady().pod())
+}
+
+func TestExecutableOnly(t *testing.T) {
+	n := newNode(t, "old")
+	c := n.container("tag")
+	c.plugin.Versions = []string{"0.3.1"}
+	c.paths = append(c.paths, "-executable-only", "-conf-dir=/dev/null/absent")
+	c.start("install").awaitReady()
+	n.container("tag").start("install", "-executable-only").await("another installer").stop()
+
+	require.NoError(t, os.Remove(n.binDir+"/tag"))
+	n.write(conflist, strings.NewReplacer("tag-first", "tag", "net", "main").Replace(pods))
+	n.awaitPod("main")
+
+	c.stop()
+	c.start("uninstall", "-wait").awaitReady()
+	assert.Equal(t, "main", n.pod(), "the network still names the plugin")
+	assert.NoFileExists(t, n.binDir+"/.tag.lock")
+}
+
+// A token is a prerequisite that a test can turn on and off.
+type token struct {
+	noPrerequisite
+	valid    atomic.Bool
+	calls    atomic.Int64
+	onRemove func(executable string)
+}
+
+func (p *token) Ensure(context.Context, string) error {
+	p.calls.Add(1)
+	if !p.valid.Load() {
+		return errors.New("no token")
+	}
+	return nil
+}
+
+func (p *token) Remove(executable string) error {
+	p.onRemove(executable)
+	return nil
+}
+
+func TestNothingIsInstalledBeforeThePrerequisite(t *testing.T) {
+	n := newNode(t, "new")
+	c := n.container("tag")
+	c.needs = &token{}
+	c.install("a").await("no token").stop()
+	c.start("install", "-executable-only").await("no token").stop()
+	assert.NoFileExists(t, n.path(dropIn))
+	assert.NoFileExists(t, n.binDir+"/tag")
+
+	n.container("tag").install("old").awaitReady().stop()
+	c.install("new").await("no token")
+	assert.Equal(t, "net old", n.pod())
+}
+
+func TestThePrerequisiteAndTheDropInDoNotBlockEachOther(t *testing.T) {
+	n, p := newNode(t, "new"), &token{}
+	p.valid.Store(true)
+	c := n.container("tag")
+	c.needs = p
+	c.install("a").awaitReady()
+
+	p.valid.Store(false)
+	c.await("no token")
+	n.write(conflist, strings.NewReplacer("pods", "renamed", "net", "new").Replace(pods))
+	n.awaitPod("new a")
+
+	n.write(conflist, strings.Replace(pods, "1.0.0", "2.0.0", 1))
+	c.await("2.0.0")
+	calls := p.calls.Load()
+	require.Eventually(t, func() bool { return p.calls.Load() > calls+1 }, patience, tick)
+}
+
+func TestUninstallRemovesThePrerequisiteLast(t *testing.T) {
+	n := newNode(t, "new")
+	c := n.container("tag")
+	c.install("a").awaitReady().stop()
+
+	var removed string
+	c.needs = &token{onRemove: func(executable string) {
+		assert.NoFileExists(t, n.path(dropIn))
+		removed = executable
+	}}
+	code, out := c.run("uninstall")
+	require.Zero(t, code, out)
+	assert.Equal(t, n.binDir+"/tag", removed)
 }

@@ -2,6 +2,7 @@ package dropin
 
 import (
 	"bytes"
+	"cmp"
 	"context"
 	"errors"
 	"fmt"
@@ -23,18 +24,25 @@ import (
 	"github.com/cnikit/cnikit/internal/watch"
 )
 
-const fixConfDir = "check that -conf-dir is the runtime's directory"
+const (
+	fixConfDir = "check that -conf-dir is the runtime's directory"
+	fixBinDir  = "check that -bin-dir is the runtime's directory"
+
+	noConfig = "{}"
+)
 
 // reloads is how often the runtime must read the drop-in, so that a backup or a user's cat does not pass for it.
 const reloads = 3
 
 // An installer keeps one plugin in the pod network of one node.
 type installer struct {
-	name    string
-	handler cni.Handler
-	log     *slog.Logger
+	name         string
+	handler      cni.Handler
+	prerequisite Prerequisite
+	log          *slog.Logger
 
 	confDir, binDir, statusFile string
+	executableOnly              bool
 
 	resync      time.Duration // between rounds without an event
 	readTimeout time.Duration // for the runtime to react to the reloads
@@ -47,11 +55,14 @@ type installer struct {
 	lock     *os.File      // nil: not held
 	loaded   disk.Identity // of the drop-in that the runtime has read
 	loadedAt time.Time     // zero: it has read none
+
+	prerequisiteMet bool // at least once
 }
 
 func newInstaller(name string, h cni.Handler) *installer {
 	return &installer{
-		name: name, handler: h, resync: 2 * time.Second, readTimeout: 5 * time.Second, grace: 30 * time.Second,
+		name: name, handler: h, prerequisite: noPrerequisite{},
+		resync: 2 * time.Second, readTimeout: 5 * time.Second, grace: 30 * time.Second,
 	}
 }
 
@@ -59,6 +70,8 @@ func newInstaller(name string, h cni.Handler) *installer {
 func (in *installer) dropInPath(network string) string {
 	return filepath.Join(in.confDir, network, "50-"+in.name+".managed.conf")
 }
+
+func (in *installer) executablePath() string { return filepath.Join(in.binDir, in.name) }
 
 // install removes nothing from the node when ctx ends, because SIGTERM also precedes an upgrade or a reboot.
 func (in *installer) install(ctx context.Context, config string) error {
@@ -77,7 +90,10 @@ func (in *installer) install(ctx context.Context, config string) error {
 
 	changed := make(chan struct{}, 1)
 	notify := func() { wait.Notify(changed) }
-	files := map[string]func(){filepath.Join(in.confDir, watch.AnyFile): notify, filepath.Join(in.binDir, in.name): notify}
+	files := map[string]func(){in.executablePath(): notify}
+	if !in.executableOnly {
+		files[filepath.Join(in.confDir, watch.AnyFile)] = notify
+	}
 	watcher.Go(func() { watch.Files(ctx, in.log, files) })
 
 	for {
@@ -89,11 +105,17 @@ func (in *installer) install(ctx context.Context, config string) error {
 		}
 
 		cause := in.round(ctx)
-		if ctx.Err() != nil {
-			return nil
-		}
 		if cause != nil {
 			in.loadedAt = time.Time{}
+		}
+
+		// An earlier drop-in may still be active after a failed round, so its prerequisite must stay current.
+		if in.lock != nil && in.isInstalled() {
+			cause = cmp.Or(cause, in.prerequisite.Ensure(ctx, in.executablePath()))
+		}
+
+		if ctx.Err() != nil {
+			return nil
 		}
 		if err := in.report(cause); err != nil {
 			return err
@@ -101,8 +123,17 @@ func (in *installer) install(ctx context.Context, config string) error {
 	}
 }
 
+func (in *installer) isInstalled() bool {
+	_, err := os.Lstat(in.executablePath())
+	return err == nil
+}
+
 // prepare validates all that does not depend on the node.
 func (in *installer) prepare(ctx context.Context, config string) error {
+	if in.executableOnly && config != noConfig {
+		return errors.New("-config has no effect with -executable-only; configure the plugin in the network that uses it")
+	}
+
 	keys, err := in.render(config)
 	if err != nil {
 		return fmt.Errorf("-config=%s: %w", document.Short(config), err)
@@ -127,6 +158,10 @@ func (in *installer) round(ctx context.Context) error {
 	if err := in.tryLock(); err != nil {
 		return err
 	}
+	if in.executableOnly {
+		return in.installExecutable(ctx)
+	}
+
 	n, err := in.findNetwork()
 	if err != nil {
 		return err
@@ -154,11 +189,32 @@ func (in *installer) round(ctx context.Context) error {
 	return in.removeDropInsExcept(n.dropIn)
 }
 
+// meetPrerequisite keeps a release off the node until it can work there. Later failures must not hold up repairs.
+func (in *installer) meetPrerequisite(ctx context.Context) error {
+	if in.prerequisiteMet {
+		return nil
+	}
+
+	err := in.prerequisite.Ensure(ctx, in.executablePath())
+	in.prerequisiteMet = err == nil
+	return err
+}
+
+func (in *installer) installExecutable(ctx context.Context) error {
+	if err := in.meetPrerequisite(ctx); err != nil {
+		return err
+	}
+	return in.executable.Install(ctx)
+}
+
 // writeFiles installs the executable before the drop-in that needs it. The drop-in is staged even earlier, so that a
 // full disk cannot leave the new executable with the old configuration.
 func (in *installer) writeFiles(ctx context.Context, path string) error {
 	if present, _ := confdir.ReadDropIn(path); bytes.Equal(present, in.content) {
-		return in.executable.Install(ctx)
+		return in.installExecutable(ctx)
+	}
+	if err := in.meetPrerequisite(ctx); err != nil {
+		return err
 	}
 
 	if err := disk.MakeDir(filepath.Dir(path), 0o755); err != nil {
@@ -218,14 +274,19 @@ func (in *installer) tryLock() (err error) {
 		return nil
 	}
 
+	dir, fix := in.confDir, fixConfDir
+	if in.executableOnly {
+		dir, fix = in.binDir, fixBinDir
+	}
+
 	in.unlock()
-	path := filepath.Join(in.confDir, "."+in.name+".lock")
+	path := filepath.Join(dir, "."+in.name+".lock")
 	in.lock, err = flock.TryLock(func() (*os.File, error) { return os.OpenFile(path, os.O_RDWR|os.O_CREATE, 0o600) })
 	if errors.Is(err, flock.ErrHeld) {
 		return fmt.Errorf("another installer of %s runs on this node; stop it first, and don't use maxSurge", in.name)
 	}
 	if err != nil {
-		return fmt.Errorf("%w; %s, and is writable", err, fixConfDir)
+		return fmt.Errorf("%w; %s, and is writable", err, fix)
 	}
 	return nil
 }
@@ -246,14 +307,10 @@ func (in *installer) uninstall(ctx context.Context, stay bool) error {
 	defer in.unlock()
 
 	in.clearStatus() // of an installer that was killed
-	if found, _ := filepath.Glob(in.dropInPath("*")); len(found) == 0 {
-		in.log.Warn("found no drop-in; if the plugin is installed, "+fixConfDir, "dir", in.confDir)
-	}
-
-	if err := in.removeDropInsExcept(""); err != nil {
+	if err := in.removeAllDropIns(); err != nil {
 		return err
 	}
-	if err := in.reload(); err != nil { // an earlier attempt may have been killed before its reload
+	if err := in.prerequisite.Remove(in.executablePath()); err != nil {
 		return err
 	}
 	if err := disk.Remove(in.lock.Name()); err != nil || !stay {
@@ -266,6 +323,20 @@ func (in *installer) uninstall(ctx context.Context, stay bool) error {
 	}
 	<-ctx.Done()
 	return nil
+}
+
+func (in *installer) removeAllDropIns() error {
+	if in.executableOnly {
+		return nil
+	}
+	if found, _ := filepath.Glob(in.dropInPath("*")); len(found) == 0 {
+		in.log.Warn("found no drop-in; if the plugin is installed, "+fixConfDir, "dir", in.confDir)
+	}
+
+	if err := in.removeDropInsExcept(""); err != nil {
+		return err
+	}
+	return in.reload() // an earlier attempt may have been killed before its reload
 }
 
 func (in *installer) removeDropInsExcept(keep string) error {

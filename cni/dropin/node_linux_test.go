@@ -120,6 +120,7 @@ type container struct {
 	*node
 	name   string
 	plugin cni.Plugin[config]
+	needs  Prerequisite
 	grace  time.Duration
 	paths  []string
 	stop   func()
@@ -135,6 +136,7 @@ func (c *container) execute(ctx context.Context, out io.Writer, args []string) i
 	in.resync = 5 * tick
 	in.readTimeout = time.Second
 	in.grace = c.grace
+	in.prerequisite = cmp.Or(c.needs, in.prerequisite)
 	return in.execute(ctx, slices.Concat(args[:1], c.paths, args[1:]), out)
 }
 

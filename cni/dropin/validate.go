@@ -44,7 +44,7 @@ func (in *installer) render(config string) (ordered.Object, error) {
 		return nil, err
 	}
 	if standard.Type != "" && standard.Type != in.name {
-		return nil, &cni.FieldError{Key: "type", Value: standard.Type, Reason: "is not " + in.name, Fix: "leave it out"}
+		return nil, &cni.FieldError{Key: "type", Value: standard.Type, Reason: "is not " + in.name, Fix: "remove it"}
 	}
 
 	keys = keys.With("type", ordered.Quote(in.name))
@@ -68,6 +68,10 @@ func (in *installer) askPlugin(ctx context.Context, keys ordered.Object) error {
 	if err != nil {
 		return fmt.Errorf("the plugin does not answer VERSION: %w", err)
 	}
+	if in.executableOnly {
+		return nil // there is no configuration to validate
+	}
+
 	in.versions = answer.SupportedVersions
 	if !slices.Contains(in.versions, versionWithStatus) {
 		return fmt.Errorf("the plugin has no STATUS to validate -config; add %s to its Versions", versionWithStatus)
@@ -138,7 +142,7 @@ func (in *installer) checkNetwork(n network) error {
 
 	// k3s has links here, which lead out of the installer's mounts.
 	if _, err := os.Lstat(filepath.Join(in.binDir, n.Plugins[0].Type)); err != nil {
-		return fmt.Errorf("find the network's first plugin: %w; check that -bin-dir is the runtime's directory", err)
+		return fmt.Errorf("find the network's first plugin: %w; %s", err, fixBinDir)
 	}
 	return nil
 }
