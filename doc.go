@@ -13,7 +13,8 @@
 //   - [github.com/cnikit/cnikit/cni/netif] configures interfaces, addresses, routes and sysctls, with undo.
 //   - [github.com/cnikit/cnikit/cni/ifconfig] creates, borrows or finds an attachment's interfaces.
 //   - [github.com/cnikit/cnikit/cni/state] stores a value for each attachment, from ADD to DEL.
-//   - [github.com/cnikit/cnikit/cni/dropin] lets a chained plugin install itself behind any pod network.
+//   - [github.com/cnikit/cnikit/cni/dropin] lets a plugin install itself on each node.
+//   - [github.com/cnikit/cnikit/cni/kubepod] lets a plugin read its Pod and Namespace.
 //   - [github.com/cnikit/cnikit/cni/fromskel] runs callbacks that were written for skel.
 //   - [github.com/cnikit/cnikit/cni/bridge] is the bridge plugin.
 //   - [github.com/cnikit/cnikit/cni/ptp] is the point-to-point plugin.

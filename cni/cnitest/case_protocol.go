@@ -201,10 +201,17 @@ func protocolInterfaceName(p *caseEnv) {
 
 func protocolArguments(p *caseEnv) {
 	p.attached()
-	for _, args := range []string{
-		"IgnoreUnknown=1;K8S_POD_NAMESPACE=default;K8S_POD_NAME=web-0;K8S_POD_INFRA_CONTAINER_ID=0123;K8S_POD_UID=0-1-2",
-		"K8S_POD_NAME=web-0;IgnoreUnknown=1",
-	} {
+	pod := cni.Args{
+		{Key: "K8S_POD_NAMESPACE", Value: "default"}, {Key: "K8S_POD_NAME", Value: "web-0"},
+		{Key: "K8S_POD_INFRA_CONTAINER_ID", Value: "0123"}, {Key: "K8S_POD_UID", Value: "0-1-2"},
+	}
+	for i, arg := range pod { // a plugin that reads its Pod finds only the target's
+		if value, ok := p.target.Args.Get(arg.Key); ok {
+			pod[i].Value = value
+		}
+	}
+
+	for _, args := range []string{"IgnoreUnknown=1;" + pod.String(), pod.String() + ";IgnoreUnknown=1"} {
 		p.expectSuccess(fmt.Sprintf("ADD with CNI_ARGS=%q", args), p.newAddRequest("CNI_ARGS="+args))
 	}
 }

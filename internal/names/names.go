@@ -11,6 +11,10 @@ import (
 // explains the error of a plugin that opens it.
 const NoNetNS = "/dev/null/cnitest.Invoke-has-no-network-namespace"
 
+// FakeAPI is the environment variable with which tests replace the Kubernetes API for a plugin. It names a directory
+// with the files pod.json and namespace.json.
+const FakeAPI = "CNITEST_FAKE_API"
+
 // maxInterface is IFNAMSIZ without the terminating zero, in bytes.
 const maxInterface = 15
 

@@ -55,6 +55,10 @@ var layerRules = []layerRule{
 		why:  "a plugin is executed for each pod",
 	},
 	{
+		name: "reading the Pod is optional", from: `cni/dropin|examples/(pod-sysctl|point-to-point)`,
+		deny: `net/http|cni/kubepod`, why: "a plugin that only installs itself needs no HTTP client",
+	},
+	{
 		name: "Kubernetes is optional", from: `.*`, except: kubernetes + `|` + assemblies, deny: `k8s.io/...`,
 		why: "programs with another source of nodes must not link its libraries",
 	},
@@ -156,6 +160,7 @@ func TestEachLayerRuleFindsAFault(t *testing.T) {
 		{"ipam", "internal/kernel/nl"},
 		{"cni/chain", "go.opentelemetry.io/otel"},
 		{"cni/remote", "net/http"},
+		{"cni/dropin", "cni/kubepod"},
 		{"overlay/agent", "k8s.io/client-go/rest"},
 		{"overlay/agent/policies", "github.com/cilium/ebpf"},
 		{"datapath/attach", "google.golang.org/grpc"},
