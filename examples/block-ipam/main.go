@@ -13,12 +13,13 @@ import (
 	"time"
 
 	"github.com/cnikit/cnikit/cni"
+	"github.com/cnikit/cnikit/cni/dropin"
 	"github.com/cnikit/cnikit/ipam"
 	"github.com/cnikit/cnikit/ipam/hostlocal"
 	"github.com/cnikit/cnikit/ipam/plugin"
 )
 
-func main() { cni.Main(handler()) }
+func main() { dropin.Main("block-ipam", handler()) }
 
 func handler() cni.Handler {
 	p := plugin.Over("block-ipam", open)

@@ -73,7 +73,7 @@ func TestProjects(t *testing.T) {
 	const module = "zeta.example/Acme/A_Name.with-thirty-two-letters-1-or-more/v2"
 	for kind, own := range map[string][]string{
 		"plugin":      {"Dockerfile", name + ".yaml", "rollout.sh"},
-		"main-plugin": {"10-" + name + ".conflist"},
+		"main-plugin": {"Dockerfile", name + ".yaml", "rollout.sh", "10-" + name + ".conflist", "network-attachment.yaml"},
 		"network":     {"Dockerfile", name + ".yaml", "gateways/conformance_test.go", "cmd/" + name + "-plugins/main.go"},
 		"extension":   {"Dockerfile", name + ".yaml", "bpf/ports.c", "ports_sums.go"},
 	} {
@@ -123,9 +123,7 @@ func checkMakefile(t *testing.T, dir, name string, files map[string]string) {
 	for _, match := range named.FindAllStringSubmatch(files["README.md"]+files[".github/workflows/test.yml"], -1) {
 		run(t, dir, tool, "-n", match[1])
 	}
-	if files["Dockerfile"] == "" {
-		return
-	}
+
 	image := "localhost/" + name + ":dev"
 	assert.Regexp(t, `(?s)-o bin/`+name+` .* -t `+image+` `, run(t, dir, tool, "-n", "image"))
 	assert.Contains(t, files["Dockerfile"], "COPY bin/"+name+" ")

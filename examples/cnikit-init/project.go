@@ -78,9 +78,6 @@ func moduleError(module, fault string) error {
 	return fmt.Errorf("module %q: %s; use a path such as example.com/acme/mynet", module, fault)
 }
 
-// HasImage reports whether the project runs on a cluster.
-func (p *project) HasImage() bool { return p.Kind != "main-plugin" }
-
 // nameOf derives a name from the last element of a module path, without a major version. It suits a file, a plugin
 // type, a network and a Kubernetes object alike.
 func nameOf(kind, module string) string {
@@ -89,7 +86,9 @@ func nameOf(kind, module string) string {
 	name := strings.Trim(regexp.MustCompile(`[^a-z0-9-]+`).ReplaceAllString(strings.ToLower(last), "-"), "-")
 
 	// These mean something else in the project's folder or in YAML.
-	taken := []string{"vendor", "uninstall", "y", "n", "yes", "no", "on", "off", "true", "false", "null"}
+	taken := []string{
+		"vendor", "uninstall", "network-attachment", "y", "n", "yes", "no", "on", "off", "true", "false", "null",
+	}
 	if kind != "extension" { // the other kinds put their files next to those of well-known plugins
 		taken = append(taken,
 			"bandwidth", "bridge", "dhcp", "dummy", "firewall", "flannel", "host-device", "host-local", "ipvlan",
@@ -156,7 +155,21 @@ func (p *project) copyExamples(dir string) error {
 			return err
 		}
 	}
+	if p.Kind == "main-plugin" {
+		if err := p.copyRollout(dir); err != nil {
+			return err
+		}
+	}
 	return p.copyExample(p.example, dir)
+}
+
+// copyRollout copies the script that both kinds of plugin share.
+func (p *project) copyRollout(dir string) error {
+	script, err := os.ReadFile(filepath.Join(p.Source.Dir, "examples", "pod-sysctl", "rollout.sh"))
+	if err != nil {
+		return err
+	}
+	return writeFile(filepath.Join(dir, "rollout.sh"), bytes.ReplaceAll(script, []byte("pod-sysctl"), []byte(p.Name)))
 }
 
 // copyExample copies the sources of an example under the project's names. A clone may also have build output there.

@@ -41,6 +41,7 @@ func readManifest(t *testing.T) podSpec {
 		Spec struct{ Template struct{ Spec podSpec } }
 	}
 	require.NoError(t, yaml.Unmarshal(text, &daemonSet))
+	require.NotEmpty(t, daemonSet.Spec.Template.Spec.Containers, "put the DaemonSet first in the manifest")
 	return daemonSet.Spec.Template.Spec
 }
 
@@ -76,6 +77,7 @@ func TestManifestInstallsThePlugin(t *testing.T) {
 
 	args := append(readManifest(t).Containers[0].Args, "-conf-dir", dir, "-bin-dir", dir, "-status-file", dir+"/.status")
 	installer := exec.CommandContext(t.Context(), cnitest.Build(t, "."), args...)
+	installer.Env = target(t, conf).Env
 	installer.Stderr = t.Output()
 	require.NoError(t, installer.Start())
 	exited := make(chan error, 1)
@@ -90,7 +92,7 @@ func TestManifestInstallsThePlugin(t *testing.T) {
 	require.FileExists(t, filepath.Join(dir, plugin().Type))
 }
 
-// Only a kernel can tell a misspelled sysctl.
+// Some mistakes pass validation, and only a kernel rejects them.
 func TestManifestHasAWorkingConfiguration(t *testing.T) {
 	args := readManifest(t).Containers[0].Args
 	keys := map[string]any{"name": "net", "type": plugin().Type}
@@ -102,7 +104,7 @@ func TestManifestHasAWorkingConfiguration(t *testing.T) {
 		config, err := json.Marshal(keys)
 		require.NoError(t, err)
 
-		_, err = cnitest.NewLifecycle(t, target(string(config))).Run()
+		_, err = cnitest.NewLifecycle(t, target(t, string(config))).Run()
 		require.NoError(t, err, version)
 	}
 }

@@ -1,5 +1,5 @@
 # Runs the installer on each node. It doesn't use the Kubernetes API, so it needs no RBAC permissions.
-# rollout.sh expects only the DaemonSet in this file. Deleting it leaves the plugin active; use "make uninstall".
+# Deleting the DaemonSet leaves the plugin active; use "make uninstall".
 apiVersion: apps/v1
 kind: DaemonSet
 metadata:

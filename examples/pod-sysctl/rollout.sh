@@ -3,11 +3,14 @@
 #
 #   sh rollout.sh deploy|uninstall <pod-sysctl.yaml
 #
+# The manifest has one DaemonSet, and may have ServiceAccounts, roles and bindings.
 # A ready installer doesn't prove that ADD works, so deploy first updates one node and starts a pod there.
-# NODE chooses that node. TIMEOUT limits each step on it, in seconds; all nodes together get five times as long.
+# NODE chooses that node, and TEST_NAMESPACE the pod's namespace, which the plugin must not skip.
+# TIMEOUT limits each step on that node, in seconds; all nodes together get five times as long.
 set -eu
 
 timeout=${TIMEOUT:-120}
+test_namespace=${TEST_NAMESPACE:-default}
 manifest=$(cat)
 stamp=$(date +%s)
 
@@ -16,8 +19,26 @@ fail() {
 	exit 1
 }
 
-# patched PATCH FORMAT prints the manifest with a change.
-patched() { printf '%s\n' "$manifest" | kubectl patch --local -f - --type=merge -p "$1" -o "$2"; }
+# feed TEXT ARGUMENTS runs kubectl on the objects in TEXT, if there are any.
+feed() {
+	text=$1
+	shift
+	[ -z "$text" ] || printf '%s\n' "$text" | kubectl "$@" -f -
+}
+
+# split_manifest lets kubectl print each object as its kind and one line of JSON.
+split_manifest() {
+	objects=$(feed "$manifest" patch --local --type=merge -p '{}' -o 'jsonpath={.kind} {@}{"\n"}')
+	daemonset=$(printf '%s\n' "$objects" | sed -n 's/^DaemonSet //p')
+	rbac=$(printf '%s\n' "$objects" | sed -nE 's/^(ServiceAccount|(Cluster)?Role(Binding)?) //p')
+
+	kinds=$(printf '%s\n' "$objects" | awk '$1 !~ /^(ServiceAccount|(Cluster)?Role(Binding)?)$/ { print $1 }')
+	[ "$kinds" = DaemonSet ] || fail "Besides ServiceAccounts, roles and bindings, the manifest has:" "${kinds:-nothing}" \
+		"It needs exactly one DaemonSet; move other objects to another file."
+}
+
+# patched PATCH FORMAT prints the DaemonSet with a change.
+patched() { feed "$daemonset" patch --local --type=merge -p "$1" -o "$2"; }
 field() { patched '{}' "jsonpath={$1}"; }
 selector() { patched '{}' "go-template={{range \$k, \$v := $1}}{{\$k}}={{\$v}},{{end}}" | sed 's/,$//'; }
 kube() { kubectl --namespace "$namespace" "$@"; }
@@ -54,19 +75,57 @@ check_nodes() {
 		if (part[1] == "cri-o" && version >= 1033) next
 		print "  " $1 ": " $2
 	}')
-	[ -z "$old" ] || fail "These nodes would ignore the plugin, because drop-ins need containerd 2.1 or CRI-O 1.33:" \
-		"$old" "Upgrade them, or exclude them with the manifest's nodeSelector. Nothing was changed."
+	if [ -n "$old" ] && [ -z "$executable_only" ]; then
+		fail "These nodes would ignore the plugin, because drop-ins need containerd 2.1 or CRI-O 1.33:" \
+			"$old" "Upgrade them, or exclude them with the manifest's nodeSelector. Nothing was changed."
+	fi
 
 	# A node that an earlier attempt has broken may be NotReady, so a named one is taken in any condition.
 	wanted=${NODE:-$pinned}
 	node=$(echo "$nodes" | awk -v wanted="$wanted" '(wanted == "" ? $3 == "True" : $1 == wanted) { print $1; exit }')
+
+	# Before a main plugin is installed, the cluster may have no pod network, and so no Ready node.
+	no_network=
+	if [ -n "$executable_only" ] && ! echo "$nodes" | grep -q ' True$'; then
+		no_network=yes
+		[ -n "$wanted" ] || node=$(echo "$nodes" | awk '$3 == "False" { print $1; exit }')
+	fi
 	[ -n "$node" ] || fail "The manifest selects no node that is ${wanted:+named }${wanted:-Ready}; choose one with NODE."
+}
+
+# reconcile_rbac TEXT DRY_RUN makes the cluster's roles and bindings equal to those in TEXT.
+reconcile_rbac() {
+	feed "$1" --namespace "$namespace" auth reconcile --remove-extra-permissions --remove-extra-subjects --dry-run="$2"
+}
+
+# check_rbac refuses to remove permissions, because that would affect the running plugin on all nodes at once.
+check_rbac() {
+	changes=$(reconcile_rbac "$rbac" client 2>&1) || fail "$changes"
+	if echo "$changes" | grep -qE 'extra (rules|subjects) removed'; then
+		fail "$changes" "The manifest lacks RBAC permissions that the running release has. Nothing was changed." \
+			"Add them again. To drop one, deploy a release that doesn't use it, then remove it with kubectl edit."
+	fi
+}
+
+apply_rbac() {
+	previous_rbac=$(feed "$rbac" --namespace "$namespace" get --ignore-not-found -o json)
+	applied=$(feed "$rbac" --namespace "$namespace" apply)
+}
+
+# restore_rbac keeps the accounts that existed, because other nodes may use their tokens.
+restore_rbac() {
+	reconcile_rbac "$previous_rbac" none
+	for object in $(echo "$applied" | sed -n 's/ created$//p'); do
+		kube delete "$object"
+	done
 }
 
 on_node() { kube "$@" --field-selector "spec.nodeName=$node"; }
 
+# explain NAMESPACE NAME prints an object's last warnings.
 explain() {
-	kube get events --field-selector "involvedObject.name=$1,type=Warning" -o custom-columns=:.message | tail -n 4
+	kubectl -n "$1" get events --field-selector "involvedObject.name=$2,type=Warning" -o custom-columns=:.message |
+		tail -n 4
 }
 
 # installer_settled OLD NEW takes selectors. It succeeds once the node's new installer is ready or has exited.
@@ -80,27 +139,47 @@ installer_settled() {
 # replace_installer OLD NEW doesn't wait for a rolling update, which an unreachable node can hold up.
 replace_installer() {
 	await installer_settled "$@" || true
+	[ -n "$state" ] || fail "$(explain "$namespace" "$name")" "The DaemonSet has created no installer on $node."
 	echo "$state" | grep -q ' true' ||
-		fail "$(explain "${state%% *}")" "$(kube logs "${state%% *}" --tail=5)" "The installer on $node is not ready." \
+		fail "$(explain "$namespace" "${state%% *}")" "$(kube logs "${state%% *}" --tail=5)" \
+			"The installer on $node is not ready; the lines above give the cause." \
 			"If the runtime has other directories, as in k3s, set CONF_DIR and BIN_DIR."
 }
 
-# start_test_pod runs the plugin's image, which describes itself and exits.
+# start_test_pod FLAGS runs the plugin's image, which describes itself and exits. It meets the "restricted" standard.
 start_test_pod() {
-	kube run "$name-test-$stamp" --restart=Never --image="$(field '.spec.template.spec.containers[0].image')" \
+	kubectl -n "$test_namespace" run "$test_pod" "$@" --restart=Never --image-pull-policy=IfNotPresent \
+		--image="$(field '.spec.template.spec.containers[0].image')" --override-type=strategic \
 		--overrides='{"spec": {"nodeName": "'"$node"'", "tolerations": [{"operator": "Exists"}],
 			"automountServiceAccountToken": false, "dnsPolicy": "Default",
-			"imagePullSecrets": '"$(field .spec.template.spec.imagePullSecrets | grep . || echo null)"'}}'
+			"securityContext": {"runAsNonRoot": true, "runAsUser": 65534, "seccompProfile": {"type": "RuntimeDefault"}},
+			"containers": [{"name": "'"$test_pod"'",
+				"securityContext": {"allowPrivilegeEscalation": false, "capabilities": {"drop": ["ALL"]}}}]}}' ||
+		fail "Cannot create the test pod in namespace $test_namespace; choose another with TEST_NAMESPACE."
 }
 
-delete_test_pod() { kube delete pod "$name-test-$stamp" --ignore-not-found --wait=false; }
+delete_test_pod() { kubectl -n "$test_namespace" delete pod "$test_pod" --ignore-not-found --wait=false; }
+
+# The pod gets its IP after all plugins have succeeded. It need not finish, which an injected sidecar would prevent.
+test_pod_has_ip() { [ -n "$(kubectl -n "$test_namespace" get pod "$test_pod" -o 'jsonpath={.status.podIP}')" ]; }
 
 try_first_node() {
 	replace_installer "deployed-at!=$stamp" "deployed-at=$stamp"
 
-	start_test_pod
-	kube wait pod "$name-test-$stamp" --for='jsonpath={.status.phase}=Succeeded' --timeout="${timeout}s" ||
-		fail "$(explain "$name-test-$stamp")" "A pod does not start on $node with this release."
+	if [ -n "$no_network" ]; then
+		echo "No node is Ready, so no test pod is started."
+		return
+	elif [ -z "$executable_only" ]; then
+		start_test_pod
+	elif kubectl -n "$test_namespace" get network-attachment-definitions "$name" >/dev/null 2>&1; then
+		start_test_pod --annotations="k8s.v1.cni.cncf.io/networks=$name"
+	else
+		echo "There is no NetworkAttachmentDefinition $test_namespace/$name, so the test pod uses only the pod network."
+		start_test_pod
+	fi
+
+	await test_pod_has_ip ||
+		fail "$(explain "$test_namespace" "$test_pod")" "A pod does not start on $node with this release."
 	delete_test_pod
 }
 
@@ -114,10 +193,11 @@ roll_back() {
 		replace_installer "deployed-at=$stamp" "deployed-at!=$stamp"
 		echo "The previous DaemonSet is back. If you reused its image tag, $node still has the new executable." >&2
 	elif [ -n "$started$pinned" ]; then
-		uninstall
+		clean_nodes
 	else # the image doesn't run, so it has installed nothing and couldn't uninstall
 		kube delete daemonset "$name"
 	fi
+	restore_rbac
 }
 
 deploy() {
@@ -125,8 +205,11 @@ deploy() {
 	pinned=$(kube get daemonset "$name" --ignore-not-found -o 'jsonpath={.spec.template.spec.nodeName}')
 	[ -z "$pinned" ] || previous= # a first deployment was interrupted
 	check_nodes
+	check_rbac
 
 	echo "Trying the release on $node."
+	apply_rbac
+	trap restore_rbac EXIT
 	if [ -z "$previous" ]; then
 		apply '{}' "\"$node\""
 	else
@@ -142,24 +225,32 @@ deploy() {
 	await_all_nodes "The rollout continues. The logs of the pods that are not ready give the reason."
 }
 
-# uninstall turns the installers into uninstallers, all at once, so that an unreachable node holds up no other.
-uninstall() {
+# clean_nodes turns the installers into uninstallers, all at once, so that an unreachable node holds up no other.
+clean_nodes() {
 	present=$(kube get daemonset "$name" --ignore-not-found -o name)
 	[ -n "$present" ] ||
 		fail "There is no DaemonSet $name. If you deleted it by hand, the plugin is still active: deploy, then uninstall."
 
+	mode=${executable_only:+', "-executable-only"'}
 	kube patch daemonset "$name" --type=json -p '[
-		{"op": "add", "path": "/spec/template/spec/containers/0/args", "value": ["uninstall", "-wait"]},
+		{"op": "add", "path": "/spec/template/spec/containers/0/args", "value": ["uninstall", "-wait"'"$mode"']},
 		{"op": "add", "path": "/spec/updateStrategy", "value": {"rollingUpdate": {"maxUnavailable": "100%"}}}]'
 	await_all_nodes "Some nodes may still have the plugin. The DaemonSet stays to clean them; uninstall again later."
 	kube delete daemonset "$name" --cascade=foreground --timeout="${timeout}s"
 }
 
+uninstall() {
+	clean_nodes
+	feed "$rbac" --namespace "$namespace" delete --ignore-not-found
+}
+
 echo "$timeout" | grep -qx '[1-9][0-9]*' || fail "TIMEOUT=$timeout: is not a number of seconds; use one such as 120"
+split_manifest
 name=$(field .metadata.name)
 namespace=$(field .metadata.namespace)
 installers=$(selector .spec.selector.matchLabels)
-[ "$(field .kind)" = DaemonSet ] || fail "The manifest must be one DaemonSet; move other objects to another file."
+executable_only=$(field '.spec.template.spec.containers[0].args' | grep -E -e '"--?executable-only(=true)?"' || true)
+test_pod=$name-test-$stamp
 
 case ${1:-} in
 deploy | uninstall) "$1" ;;

@@ -4,6 +4,7 @@ import (
 	"os"
 	"os/exec"
 	"path/filepath"
+	"strings"
 	"testing"
 
 	"github.com/stretchr/testify/assert"
@@ -16,7 +17,7 @@ import (
 func TestRolloutChecksRuntimes(t *testing.T) {
 	const kubectl = `#!/bin/sh
 case "$*" in
-*.kind*) echo DaemonSet ;;
+*.kind*) cat >/dev/null; echo 'DaemonSet {}' ;;
 "get nodes"*) printf 'down containerd://2.1.0 Unknown\nup %s True\n' "$RUNTIME" ;;
 *apply*) exit 1 ;;
 esac`
@@ -31,6 +32,7 @@ esac`
 	} {
 		script := exec.CommandContext(t.Context(), testenv.Tool(t, "sh"), "rollout.sh", "deploy")
 		script.Env = []string{"PATH=" + tools + ":" + os.Getenv("PATH"), "RUNTIME=" + runtime}
+		script.Stdin = strings.NewReader("kind: DaemonSet")
 		out, err := script.CombinedOutput()
 		assert.Error(t, err)
 		assert.Contains(t, string(out), want, runtime)

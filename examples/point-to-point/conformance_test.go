@@ -9,6 +9,7 @@ import (
 	"testing"
 
 	"github.com/stretchr/testify/require"
+	"sigs.k8s.io/yaml"
 
 	"github.com/cnikit/cnikit/cni"
 	"github.com/cnikit/cnikit/cni/chain"
@@ -50,6 +51,21 @@ func TestTheConflistSuitsThePlugin(t *testing.T) {
 	decoder := json.NewDecoder(bytes.NewReader(pluginConfig(t, t.TempDir(), nil)))
 	decoder.DisallowUnknownFields()
 	require.NoError(t, decoder.Decode(&known))
+}
+
+func TestTheNetworkAttachmentWorks(t *testing.T) {
+	text, err := os.ReadFile("network-attachment.yaml")
+	require.NoError(t, err)
+	var attachment struct{ Spec struct{ Config string } }
+	require.NoError(t, yaml.Unmarshal(text, &attachment))
+
+	target := cnitest.Target{Plugin: plugin().Type, Handler: plugin().Handler(), Config: []byte(attachment.Spec.Config)}
+	result, err := cnitest.NewLifecycle(t, target).Run()
+	require.NoError(t, err)
+	require.NotEmpty(t, result.IPs)
+	for _, route := range result.Routes {
+		require.NotZero(t, route.Dst.Bits(), "the pod network already has the default route")
+	}
 }
 
 func TestTheMTUIsValidated(t *testing.T) {

@@ -9,6 +9,7 @@ import (
 	"slices"
 
 	"github.com/cnikit/cnikit/cni"
+	"github.com/cnikit/cnikit/cni/dropin"
 	"github.com/cnikit/cnikit/cni/ifconfig"
 	"github.com/cnikit/cnikit/cni/netif"
 	"github.com/cnikit/cnikit/cni/remote"
@@ -29,7 +30,7 @@ func (c config) Validate() error {
 
 type request = cni.Request[config]
 
-func main() { cni.Main(plugin().Handler()) }
+func main() { dropin.Main(plugin().Type, plugin().Handler()) }
 
 func plugin() cni.Plugin[config] {
 	builtIn := cni.Builtin{ipam.Type: remote.Client{}.IPAMOr(ipam.Plugin().Handler())} // local, unless ipam.remote is set

@@ -1,0 +1,62 @@
+package main
+
+import (
+	"net"
+	"os"
+	"path/filepath"
+	"testing"
+	"time"
+
+	"github.com/stretchr/testify/require"
+
+	"github.com/cnikit/cnikit/cni/cnitest"
+	"github.com/cnikit/cnikit/cni/netif"
+)
+
+const conf = `{"name": "net", "type": "sidecar-redirect", "port": 15001}`
+
+// target returns the plugin with a configuration, and a pod that is in the mesh.
+func target(t *testing.T, config string) cnitest.Target {
+	args, env := cnitest.FakePod(t, withProxy, inMesh)
+	return cnitest.Target{
+		Handler: plugin().Handler(), Config: []byte(config), Profile: cnitest.ProfileChained, Args: args, Env: env,
+	}
+}
+
+func TestConnectionsReachTheProxy(t *testing.T) {
+	cnitest.Tool(t, "nft")
+	calls := cnitest.NewLifecycle(t, target(t, conf))
+	_, err := calls.Add()
+	require.NoError(t, err)
+
+	pod, err := netif.Open(calls.Container().Path())
+	require.NoError(t, err)
+	defer pod.Close()
+	require.NoError(t, pod.Named("lo").SetUp()) // as a runtime does
+
+	require.NoError(t, pod.Do(func() error {
+		proxy, err := net.Listen("tcp4", ":15001")
+		if err != nil {
+			return err
+		}
+		defer proxy.Close()
+
+		conn, err := net.DialTimeout("tcp4", "192.0.2.1:80", time.Minute) // no such host exists in the test's network
+		if err != nil {
+			return err
+		}
+		return conn.Close()
+	}))
+}
+
+// The suite runs on the executable, which is also killed, and called with a broken environment.
+func TestConformance(t *testing.T) {
+	cnitest.Need(t) // skip before the build
+	cnitest.Tool(t, "nft")
+	dir := t.TempDir()
+	require.NoError(t, os.Symlink(cnitest.Build(t, "."), filepath.Join(dir, plugin().Type)))
+
+	executable := target(t, conf)
+	executable.Handler, executable.Path = nil, []string{dir}
+	cnitest.Run(t, executable, cnitest.Options{Strict: true})
+}
