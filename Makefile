@@ -151,7 +151,7 @@ unit: ## Run the tests that need no root.
 AREAS    := cnitest cni datapath overlay agent rest
 HOST     := $(AREAS) extension
 GUESTS   := $(addprefix oldest-,$(AREAS:agent=agent-1 agent-2)) middle-datapath flowtable bare arm64
-CLUSTERS := e2e kubernetes policy outages procedures flannel generated kubectl kind release
+CLUSTERS := e2e kubernetes policy outages procedures flannel generated dropin kubectl kind release
 SOAK     := $(HOST) $(GUESTS) $(CLUSTERS) newest fuzz peers conformance
 
 # $(call except,PACKAGES,OTHERS) lists packages.
@@ -240,7 +240,9 @@ soak-procedures: components
 soak-flannel: components
 	CNIKIT_SCALE=2 $(GO) test -C internal/test/e2e -v -count=1 -timeout 1h -run '^TestFromFlannel$$' $(TESTFLAGS) .
 soak-generated: components
-	CNIKIT_SCALE=2 $(GO) test -C internal/test/e2e -v -count=1 -timeout 1h -run '^Test(Generated|DropIn)' $(TESTFLAGS) .
+	CNIKIT_SCALE=2 $(GO) test -C internal/test/e2e -v -count=1 -timeout 1h -run '^TestGenerated' $(TESTFLAGS) .
+soak-dropin: components
+	CNIKIT_SCALE=2 $(GO) test -C internal/test/e2e -v -count=1 -timeout 90m -run '^TestDropIn' $(TESTFLAGS) .
 soak-kubectl: components
 	CNIKIT_SCALE=2 $(GO) test -C internal/test/e2e -v -count=1 -timeout 1h -run '^TestKubectl$$' $(TESTFLAGS) .
 soak-kind: SANDBOX = $(shell docker info &>/dev/null || podman info &>/dev/null || echo scripts/kind/sandbox.sh run)

@@ -3,6 +3,7 @@ package e2e
 import (
 	"context"
 	"fmt"
+	"path/filepath"
 	"strings"
 	"sync"
 	"testing"
@@ -43,7 +44,7 @@ func startWithPlugin(t *testing.T, o cluster.Options) *pluginAuthor {
 }
 
 func TestDropInOnOurNetwork(t *testing.T) {
-	testenv.Soak(t, "generated")
+	testenv.Soak(t, "dropin")
 	requireMachine(t)
 	a := startWithPlugin(t, cluster.Options{Nodes: nodes(), Images: []string{imageOf(t, root)}})
 	a.installed(t)
@@ -64,7 +65,7 @@ func TestDropInOnOurNetwork(t *testing.T) {
 
 // This cluster has a single node, which is tainted.
 func TestDropInOnFlannel(t *testing.T) {
-	testenv.Soak(t, "generated")
+	testenv.Soak(t, "dropin")
 	requireMachine(t)
 	manifest, images := buildFlannel(t)
 	a := startWithPlugin(t, cluster.Options{
@@ -81,6 +82,29 @@ func TestDropInOnFlannel(t *testing.T) {
 	a.testDeploy(t)
 	a.requirePodsDuring(t, "kubectl -n kube-flannel rollout restart daemonset kube-flannel-ds; "+settle+
 		"; make deploy IMAGE=localhost/mine:v2", func() {}, asGenerated)
+	a.testUninstall(t)
+}
+
+// A project keeps its own script, manifest and tests when it updates cnikit.
+func TestDropInOfAReleasedProject(t *testing.T) {
+	testenv.Soak(t, "dropin")
+	requireMachine(t)
+	tree, err := filepath.Abs(root)
+	require.NoError(t, err)
+	project := filepath.Join(t.TempDir(), "mine")
+
+	author := &operator{dir: checkOut(t, "11ec3462ba"), tools: t.TempDir()}
+	author.vars = map[string]string{"PROJECT": project, "TREE": tree}
+	author.shell(t, `go run ./examples/cnikit-init plugin example.com/acme/mine "$PROJECT"; cd "$PROJECT"
+		go mod edit -replace "github.com/cnikit/cnikit=$TREE"; go mod tidy; make test image DOCKER=true`)
+
+	s := startWithoutImage(t, cluster.Options{
+		Nodes: nodes()[1:2], DualStack: true, NodeGrace: time.Minute,
+		Images: []string{imageOf(t, root), assembleImage(t, project)},
+	})
+	a := &pluginAuthor{operator: s.newOperator(t, project)}
+	a.installed(t)
+	a.testDeploy(t)
 	a.testUninstall(t)
 }
 
