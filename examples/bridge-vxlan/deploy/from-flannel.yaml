@@ -1,4 +1,5 @@
-# Helm values for a cluster that runs flannel; see docs/run/migrate-from-flannel.md. Copy this file and add your own.
+# Helm values for a cluster that runs flannel. Copy this file and add your own.
+# See https://github.com/cnikit/cnikit/blob/main/docs/run/migrate-from-flannel.md
 
 flannel: beside
 
@@ -8,6 +9,6 @@ networkPolicy: false
 # Keep these values and flags after the migration.
 acceptForward: true # replaces flannel's rules in FORWARD
 translateSources: true # as flannel does for nodes and routed clients
+port: 8472 # flannel's port, which your firewalls already allow; the tunnels have different VNIs
 extraArgs:
   - -network=cbr0 # the name in flannel's conflist: old and new pods share the leases
-  - -port=8472 # flannel's port, which your firewalls already allow; the tunnels have different VNIs

@@ -1,4 +1,5 @@
-# The base for your own kustomization, with optional features in components: see docs/run/install-without-helm.md.
+# The base for your own kustomization, with optional features in components.
+# See https://github.com/cnikit/cnikit/blob/main/docs/run/install-without-helm.md
 apiVersion: kustomize.config.k8s.io/v1beta1
 kind: Kustomization
 resources:

@@ -1,6 +1,7 @@
 # A conflist with the reference plugins bridge and host-local instead of our plugins. The overlay
 # works with any plugin that attaches pods to the bridge. The plugins must be in /opt/cni/bin. Use
-# it only for nodes without pods, see docs/run/configure.md.
+# it only for nodes without pods.
+# See https://github.com/cnikit/cnikit/blob/main/docs/run/configure.md#another-plugin
 #
 #   kubectl apply -f reference-bridge.yaml
 #   kubectl -n kube-system rollout restart daemonset cnikit

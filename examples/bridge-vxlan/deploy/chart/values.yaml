@@ -1,5 +1,6 @@
 # Install one release per cluster, into kube-system or another namespace with the Pod Security level privileged. Its
-# objects are always named cnikit. See docs/run/install.md.
+# objects are always named cnikit.
+# See https://github.com/cnikit/cnikit/blob/main/docs/run/install.md
 #
 # To take over an install made with kubectl, set the values that match your components and add --take-ownership. Helm 4
 # also needs --server-side=false; otherwise kubectl still owns its fields, and they stay when you turn a value off.
@@ -29,26 +30,38 @@ apiServer:
 # The tunnel between nodes: vxlan (unencrypted) or wireguard. WireGuard implies advertise and its RBAC permission,
 # because agents publish their public keys.
 backend: vxlan
+# The pod MTU in bytes, for either backend. 0 derives it from the underlay. Any other number adds the capability
+# SYS_ADMIN, so that running pods follow.
+mtu: 0
+# The UDP port and the network identifier of VXLAN. 0 keeps the agent's defaults, 4789 and 5000. WireGuard uses neither;
+# its port is the flag -wireguard-port. Before you change them in a running cluster, read
+# https://github.com/cnikit/cnikit/blob/main/docs/run/configure.md#change-port-vni-or-mtu
+port: 0
+vni: 0
 # The cluster's pod ranges, such as [10.244.0.0/16, "fd00:10:244::/56"]. Set them for WireGuard: it then drops packets
 # for the pods of an unknown or deleted Node, which would otherwise leave unencrypted.
 podRanges: []
-# A second backend to accept while you switch a running cluster. docs/run/encrypt-traffic.md has the three steps.
+# A second backend to accept while you switch a running cluster. The switch takes three steps.
+# See https://github.com/cnikit/cnikit/blob/main/docs/run/encrypt-traffic.md#a-running-cluster
 alsoReceive: ""
 # Allows an upgrade that skips one of those steps, or whose new directRoutes get no answer. Updated nodes may not reach
 # the others until the rollout ends.
 interruptTraffic: false
 # Gives the tunnel address to connections from nodes and routed clients to the pods of other nodes, so that the replies
-# return through the tunnel. Always on with WireGuard and during a migration from flannel. See docs/run/configure.md.
+# return through the tunnel. Always on with WireGuard and during a migration from flannel.
+# See https://github.com/cnikit/cnikit/blob/main/docs/run/configure.md#clients-that-are-not-pods
 translateSources: false
 
 # Routes pod traffic without the tunnel, which saves CPU and bypasses no rule: never, same-link (to nodes on the same
 # subnet) or always. It needs nodes on one layer 2 segment that forwards any source address. Most clouds drop such
-# packets, and pods on different nodes then cannot talk. Not with backend wireguard. See docs/run/configure.md.
+# packets, and pods on different nodes then cannot talk. It cannot be combined with backend wireguard.
+# See https://github.com/cnikit/cnikit/blob/main/docs/run/configure.md#direct-routes
 directRoutes: never
 
 # Accepts packets from and to the node's Pod CIDRs and tunnel at the end of each FORWARD chain whose policy is drop, as
 # on hosts with Docker or ufw. That also opens host ports and NodePorts. Turn it off if you rely on that policy to limit
-# pods. See SECURITY.md.
+# pods.
+# See https://github.com/cnikit/cnikit/blob/main/SECURITY.md#the-hosts-firewall
 acceptForward: true
 
 # How pods are attached. bridge needs the kernel module br_netfilter. ptp routes to each pod, and costs slightly less.
@@ -59,22 +72,24 @@ plugin: auto
 keepPlugin: true
 
 # Offloads busy pod-to-pod connections, so that host firewall rules see only some of their packets. Leave it off if your
-# hosts save the whole output of "nft list ruleset": they may boot without a firewall. See
-# docs/run/use-the-flowtable.md.
+# hosts save the whole output of "nft list ruleset": they may boot without a firewall.
+# See https://github.com/cnikit/cnikit/blob/main/docs/run/use-the-flowtable.md
 flowtable: false
 
 # Applies the annotations kubernetes.io/ingress-bandwidth and kubernetes.io/egress-bandwidth to new pods.
 bandwidth: false
 
-# The current step of a migration from flannel: beside, bypass or remove. See docs/run/migrate-from-flannel.md.
+# The current step of a migration from flannel: beside, bypass or remove.
+# See https://github.com/cnikit/cnikit/blob/main/docs/run/migrate-from-flannel.md
 flannel: ""
 
 # Replaces the default conflist; see package cni/install. Pass a file with --set-file conflistTemplate=FILE.
 # If it is empty, the agents read the key conflist.template of your own ConfigMap cnikit, if that exists.
-# Chain cnikit-notices behind another project's plugin, so that policies protect new pods. See docs/run/configure.md.
+# Chain cnikit-notices behind another project's plugin, so that policies protect new pods.
+# See https://github.com/cnikit/cnikit/blob/main/docs/run/configure.md#another-plugin
 conflistTemplate: ""
 
-# More agent flags, each as -name or -name=value, such as [-mtu=1400, -port=4799]. "cnikit-agent help run" lists
+# More agent flags, each as -name or -name=value, such as [-keep-source=10.0.0.0/8]. "cnikit-agent help run" lists
 # them. If a flag has its own value in this file, set that value instead.
 extraArgs: []
 extraEnv: [] # for the agent, such as [{name: GOMEMLIMIT, value: 200MiB}]
@@ -85,7 +100,8 @@ extraVolumeMounts: [] # for the agent
 networkPolicy: true
 # With networkPolicy, also enforces ClusterNetworkPolicies if their CRD is installed. Agents can then read all CRDs.
 clusterNetworkPolicy: true
-# Logs denied packets with pod names, at a limited rate. See docs/run/explain-denials.md.
+# Logs denied packets with pod names, at a limited rate.
+# See https://github.com/cnikit/cnikit/blob/main/docs/run/explain-denials.md
 policyLog: false
 # Audit mode counts and logs the packets that policies would deny, and lets them pass. policyAudit stops enforcement in
 # the whole cluster, policyAuditNamespaces only in some namespaces, such as [shop, staging].
@@ -157,7 +173,8 @@ podLabels: {}
 podAnnotations: {}
 
 # Replaces the agents with pods that remove the network. Each waits until no pods on its node use the network, and is
-# ready once the node is clean. "helm uninstall" alone leaves the network in place. See docs/run/uninstall.md.
+# ready once the node is clean. "helm uninstall" alone leaves the network in place.
+# See https://github.com/cnikit/cnikit/blob/main/docs/run/uninstall.md
 #
 # With true, "helm uninstall" ends with a Job that removes the annotations cnikit.io/tunnel, cnikit.io/underlay-address,
 # cnikit.io/public-address and data.cnikit.io/* (even if you wrote them), and the agents' Node and Pod conditions. Skip

@@ -211,6 +211,13 @@ func (s tools) testReleasedChart() {
 	slices.Sort(is.Capabilities.Add)
 	require.Equal(s, was, is, "the old image does not start without SYS_ADMIN")
 
+	// The second upgrade reads the VNI back from the release, as a float.
+	s.output(s.helm("upgrade", "cnikit", s.chart, "--reuse-values", "--set=mtu=1400,vni=16777215"))
+	s.output(s.helm("upgrade", "cnikit", s.chart, "--reuse-values", "--set=mtu=0"))
+	args := s.agents().Spec.Template.Spec.Containers[0].Args
+	require.Contains(s, args, "-vni=16777215")
+	require.NotContains(s, args, "-mtu=1400")
+
 	s.output(s.helm("upgrade", "cnikit", s.chart, "--reset-then-reuse-values", "--set=updateStrategy.type=OnDelete"))
 	after = s.agents().Spec
 	require.NotContains(s, after.Template.Spec.Containers[0].Args, "-flowtable")

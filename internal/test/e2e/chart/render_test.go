@@ -99,7 +99,7 @@ func TestOnlySomeValuesAddSysAdmin(t *testing.T) {
 	t.Parallel()
 	s := newTools(t)
 	for values, want := range map[string]bool{
-		"image.tag=v2": false,
+		"image.tag=v2": false, "mtu=0,port=4799,vni=7": false,
 		"backend=wireguard,bandwidth=true,flowtable=true,monitoring=true": false,
 		"extraArgs={-port=4799,-accept-forward}":                          false,
 
@@ -107,7 +107,7 @@ func TestOnlySomeValuesAddSysAdmin(t *testing.T) {
 
 		// These change the MTU of running pods.
 		"alsoReceive=wireguard": true, "flannel=beside": true, "backend=wireguard,interruptTraffic=true": true,
-		"extraArgs={-port=4799,-mtu=1400}": true, "extraArgs={-minimum-mtu}": true,
+		"extraArgs={-port=4799,-mtu=1400}": true, "extraArgs={-minimum-mtu}": true, "mtu=1400": true,
 	} {
 		require.Equal(t, want, hasSysAdmin(s.pod(values)), values)
 	}
@@ -306,6 +306,59 @@ func TestValues(t *testing.T) {
 	})
 }
 
+func TestTunnelValues(t *testing.T) {
+	t.Parallel()
+	s := newTools(t)
+	tunnelFlag := regexp.MustCompile(`^-(mtu|port|vni|wireguard-port)=`)
+
+	// As with a values file, Helm reads this number as a float.
+	const largestVNI = "--set-json=vni=16777215"
+	preset := "--values=" + filepath.Join(s.deploy, "from-flannel.yaml")
+
+	for flag, want := range map[string][]string{
+		"--set=mtu=0,port=0,vni=0":                   {},
+		"--set=mtu=null,port=null,vni=null":          {}, // as with the reused values of an earlier chart
+		"--set=mtu=1400,port=4799,vni=7":             {"-mtu=1400", "-port=4799", "-vni=7"},
+		"--set=mtu=1400,extraArgs={-port=4799}":      {"-mtu=1400", "-port=4799"},
+		"--set=mtu=1400,port=8472,backend=wireguard": {"-mtu=1400", "-port=8472"},
+
+		largestVNI: {"-vni=16777215"},
+		preset:     {"-port=8472"},
+	} {
+		args := s.daemonSet(s.template(flag), "cnikit").Spec.Template.Spec.Containers[0].Args
+		args = slices.DeleteFunc(args, func(arg string) bool { return !tunnelFlag.MatchString(arg) })
+		require.Equal(t, want, args, flag)
+	}
+
+	// The uninstaller needs the VNI to find the device, and would refuse the other two flags.
+	ds := s.daemonSet(s.template(largestVNI, "--set=mtu=1400,port=4799,uninstall=true"), "cnikit-uninstall")
+	require.Equal(t, []string{"-vni=16777215"}, ds.Spec.Template.Spec.InitContainers[0].Args)
+}
+
+// The chart's users may have no clone. TestNoLinkIsBroken of archtest checks that the pages and headings exist.
+func TestPagesAreNamedByURL(t *testing.T) {
+	t.Parallel()
+	s := newTools(t)
+	const repository = "https://github.com/cnikit/cnikit/blob/main/"
+
+	page := regexp.MustCompile(`\S+\.md\b`)
+	require.NoError(t, fs.WalkDir(os.DirFS(s.deploy), "chart", func(name string, e fs.DirEntry, err error) error {
+		if err != nil || e.IsDir() {
+			return err
+		}
+		for _, link := range page.FindAllString(s.read(name), -1) {
+			require.Contains(t, link, repository, name)
+		}
+		return nil
+	}))
+
+	alerts := strings.Split(s.read("monitoring/rules.yaml"), "- alert: ")[1:]
+	require.NotEmpty(t, alerts)
+	for _, alert := range alerts {
+		require.Contains(t, alert, "runbook_url: "+repository+"docs/")
+	}
+}
+
 func TestBadValues(t *testing.T) {
 	t.Parallel()
 	s := newTools(t)
@@ -327,11 +380,16 @@ func TestBadValues(t *testing.T) {
 		"policyPublish=true,networkPolicy=false": {"also set networkPolicy=true"},
 		"policyAudit=true,networkPolicy=false":   {"policyAudit: needs agents"},
 		"policyAuditNamespaces={*}":              {"/policyAuditNamespaces/0"},
+		"mtu=1279,port=65536,vni=16777216":       {"/mtu", "/port", "/vni"},
+		"mtu=auto,port=-1,vni=1.5":               {"/mtu", "/port", "/vni"},
+		"mtu=1400,extraArgs={-mtu=1300}":         {`"-mtu=1300"`, "mtu=1400", "set mtu=0"},
+		"port=4799,extraArgs={--port=8472}":      {`"--port=8472"`, "port=4799"},
+		"vni=7,extraArgs={-vni=8}":               {`"-vni=8"`, "vni=7"},
 		"backend=ipsec":                          {"/backend"},
 		"podRanges={10.444.0.0/16,10.0.0.0/33}":  {"/podRanges/0", "/podRanges/1"},
 		"podRanges={10.244.0.0}":                 {"podRanges"},
 		"backend=wireguard,podRanges={}":         {"podRanges: has an empty", "$POD_RANGES", "--cluster-cidr"},
-		"alsoReceive=vxlan":                      {"is the backend already"},
+		"alsoReceive=vxlan":                      {"is already the backend"},
 		"extraArgs={-backend=wireguard}":         {"set the value backend"},
 		"bandwidth=10M":                          {"/bandwidth"},
 		"extraArgs={-bandwidth}":                 {"set the value bandwidth"},

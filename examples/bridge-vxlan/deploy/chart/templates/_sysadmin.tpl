@@ -8,7 +8,8 @@
 - to enter pods for GC and CHECK
 {{- end }}
 {{- $switches := or .Values.alsoReceive .Values.interruptTraffic .Values.flannel }}
-{{- if or .Values.namespaces $switches (regexMatch "(^| )--?(mtu=|minimum-mtu|underlay-|address-types=)" $args) }}
+{{- $setsMTU := or .Values.mtu (regexMatch "(^| )--?(mtu=|minimum-mtu|underlay-|address-types=)" $args) }}
+{{- if or .Values.namespaces $switches $setsMTU }}
 - to change the MTU of running pods
 {{- end }}
 {{- end }}

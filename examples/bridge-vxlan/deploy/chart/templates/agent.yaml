@@ -98,6 +98,12 @@ spec:
             {{- if ne .Values.backend "vxlan" }}
             - -backend={{ .Values.backend }}
             {{- end }}
+            {{- /* Helm reads the numbers of a file as floats, and would print 16000000 as 1.6e+07. */}}
+            {{- range $name := list "mtu" "port" "vni" }}
+            {{- with get $.Values $name }}
+            - -{{ $name }}={{ int . }}
+            {{- end }}
+            {{- end }}
             {{- with .Values.podRanges }}
             - -wireguard-pod-ranges={{ join "," . }}
             {{- end }}

@@ -11,12 +11,12 @@
 {{- end }}
 {{- end }}
 {{- if eq .Values.backend (.Values.alsoReceive | default "") }}
-{{- fail (printf "alsoReceive: %s is the backend already; name the other one, or set alsoReceive=" .Values.backend) }}
+{{- fail (printf "alsoReceive: %s is already the backend; name the other one, or leave it empty" .Values.backend) }}
 {{- end }}
 {{- /* The schema lets this pass, because its message would only show a pattern. */}}
 {{- if has "" (.Values.podRanges | default list) }}
 {{- $fix := "set it to the controller manager's --cluster-cidr, such as 10.244.0.0/16" }}
-{{- fail (printf "podRanges: has an empty range, as when $POD_RANGES is unset; %s" $fix) }}
+{{- fail (printf "podRanges: has an empty range, perhaps because $POD_RANGES is unset; %s" $fix) }}
 {{- end }}
 {{- $direct := .Values.directRoutes | default "never" }}
 {{- if ne $direct "never" }}
@@ -29,6 +29,13 @@
 {{- end }}
 {{- end }}
 {{- end }}
+{{- range $arg := .Values.extraArgs }}
+{{- $name := splitList "=" $arg | first | trimAll "-" }}
+{{- with get (pick $.Values "mtu" "port" "vni") $name }}
+{{- $fix := printf "remove the flag from extraArgs, or set %s=0" $name }}
+{{- fail (printf "extraArgs: %q would override the Helm value %s=%d; %s" $arg $name (int .) $fix) }}
+{{- end }}
+{{- end }}
 
 {{- /* During a rollout, the old and the new agents must each receive the packets of the others. */}}
 {{- if and .Release.IsUpgrade (not .Values.interruptTraffic) (not .Values.uninstall) }}
@@ -38,7 +45,8 @@
 {{- $new := $.Values.backend }}
 {{- if and (ne $old $new) (not (and (has (print "-also-receive=" $new) $args) $.Values.alsoReceive)) }}
 {{- $steps := printf "alsoReceive=%s, then backend=%s,alsoReceive=%s, then alsoReceive=" $new $new $old }}
-{{- $way := printf "roll out %s (see docs/run/encrypt-traffic.md), or set interruptTraffic=true" $steps }}
+{{- $page := "https://github.com/cnikit/cnikit/blob/main/docs/run/encrypt-traffic.md#a-running-cluster" }}
+{{- $way := printf "switch in three rollouts (%s), or set interruptTraffic=true; see %s" $steps $page }}
 {{- fail (printf "backend: nodes with %s would not reach the nodes that still have %s; %s" $new $old $way) }}
 {{- end }}
 {{- end }}
@@ -53,6 +61,6 @@
   "network-policy-cluster" "clusterNetworkPolicy" }}
 {{- range $arg := .Values.extraArgs }}
 {{- with get $values (splitList "=" $arg | first | trimAll "-") }}
-{{- fail (printf "extraArgs: %q needs more than the flag; remove it, and set the value %s" $arg .) }}
+{{- fail (printf "extraArgs: the chart manages the flag %q itself; remove it, and set the value %s" $arg .) }}
 {{- end }}
 {{- end }}

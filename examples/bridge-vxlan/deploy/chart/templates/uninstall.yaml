@@ -4,6 +4,9 @@
 {{- with .Values.flannel }}
 {{- $args = append $args (print "-flannel=" .) }}
 {{- end }}
+{{- with .Values.vni }}
+{{- $args = append $args (printf "-vni=%d" (int .)) }}
+{{- end }}
 {{- range .Values.extraArgs }}
 {{- if regexMatch "^--?(bridge|cache-file|conflist|data-dir|device|network|socket|status-file|vni|wireguard-device|wireguard-key-file)=" . }}
 {{- $args = append $args . }}
