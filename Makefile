@@ -103,7 +103,7 @@ IMAGE_FLAGS   := $(RELEASE_FLAGS) -arch "$$ARCH" -programs "$$PROGRAMS"
 .PHONY: release image deploy releaser pins
 release: releaser ## Write the files of a release to dist/ (VERSION=v0.1.0; REGISTRY is named in chart and manifest).
 	@$(CACHE)/release dist $(RELEASE_FLAGS)
-image: releaser ## Write the image to cnikit.tar, and with REGISTRY=host/path push it (ARCH=amd64).
+image: releaser ## Write the image to cnikit.tar and its chart to bin/, and with REGISTRY=host/path push the image (ARCH=amd64).
 	@$(CACHE)/release image $(IMAGE_FLAGS)
 deploy: releaser ## Build, push, install and test the network in the current cluster (REGISTRY=host/path, or kind; VALUES=file; SKIP_TEST=yes).
 	@$(CACHE)/release deploy $(IMAGE_FLAGS) -namespace "$${NAMESPACE:-kube-system}" -values "$$VALUES" -skip-test "$$SKIP_TEST" -- $(HELMFLAGS)

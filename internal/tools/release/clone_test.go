@@ -60,8 +60,7 @@ func newClone(t *testing.T) clone {
 	t.Helper()
 	isolate(t)
 	c := clone{t, t.TempDir()}
-	const deploy = "examples/bridge-vxlan/deploy/"
-	for _, dir := range []string{chartDir, deploy + "mkimage", deploy + "image", "scripts"} {
+	for _, dir := range []string{deployDir, "scripts"} {
 		require.NoError(t, os.CopyFS(filepath.Join(c.root, dir), os.DirFS(filepath.Join(repository, dir))))
 	}
 	for _, name := range []string{"LICENSE", ".gitignore"} {

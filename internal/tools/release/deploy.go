@@ -55,6 +55,10 @@ func (j *job) deploy(ctx context.Context) error {
 		return err
 	}
 
+	if err := j.writeChart(image); err != nil {
+		return err
+	}
+
 	fmt.Fprintf(j.stdout, "installing %s into the context %s\n", image.name(), c.context)
 	if err := j.command(ctx, helm, j.upgradeArgs(c, image)...).Run(); err != nil {
 		return fmt.Errorf("helm upgrade: %w; its messages are above", err)
@@ -99,7 +103,7 @@ func (j *job) awaitRelease(ctx context.Context, c cluster, helm string) error {
 
 // test runs "kubectl cnikit test". On a first install, the Nodes and then the DNS pods become ready after the agents.
 func (j *job) test(ctx context.Context, c cluster) error {
-	fmt.Fprintln(j.stdout, "testing the network; SKIP_TEST=yes omits this")
+	fmt.Fprintln(j.stdout, "testing the network; SKIP_TEST=yes skips this")
 	for _, objects := range [][2]string{{"nodes", "kubernetes.io/os=linux"}, {"pods", "k8s-app=kube-dns"}} {
 		limited, cancel := context.WithTimeout(ctx, time.Minute) // kubectl's own timeout may apply to each object
 		// The test reports what stays unready.
@@ -119,7 +123,7 @@ func (j *job) test(ctx context.Context, c cluster) error {
 	case err == nil || ctx.Err() != nil:
 		return ctx.Err()
 	case cmd.ProcessState.ExitCode() == exitFault:
-		return fmt.Errorf("the release is installed, but its test has found a fault; SKIP_TEST=yes omits the test. "+
+		return fmt.Errorf("the release is installed, but its test has found a fault; SKIP_TEST=yes skips the test. "+
 			"To repeat it, run:\n  %s", cmd)
 	}
 
@@ -159,18 +163,18 @@ func (j *job) examineCluster(ctx context.Context) (c cluster, err error) {
 	kindnet, err := j.output(ctx, "kubectl", "--context", c.context, "--namespace", "kube-system",
 		"get", "daemonset", "kindnet", "--ignore-not-found", "--output=name")
 	if kindnet != "" {
-		return c, fmt.Errorf("context %s: the cluster has the network kindnet; "+
-			"create it with \"networking: {disableDefaultCNI: true}\" in the configuration of kind", c.context)
+		return c, fmt.Errorf("context %s: the cluster already runs kindnet; "+
+			"create it with \"networking: {disableDefaultCNI: true}\" in kind's configuration", c.context)
 	}
 	return c, err
 }
 
 // kindCluster returns the name of the cluster for which kind has written a context.
 func (j *job) kindCluster(ctx context.Context, kubeContext string) (string, error) {
-	const fix = "name a registry from which its nodes pull, as in \"make deploy REGISTRY=registry.example/team\""
+	const fix = "name a registry that the nodes can pull from, as in \"make deploy REGISTRY=registry.example/team\""
 	name, ok := strings.CutPrefix(kubeContext, "kind-")
 	if !ok {
-		return "", fmt.Errorf("REGISTRY is missing, and the context %q is not a cluster of kind; %s", kubeContext, fix)
+		return "", fmt.Errorf("REGISTRY is missing, and the context %q is not a kind cluster; %s", kubeContext, fix)
 	}
 
 	clusters, err := j.output(ctx, "kind", "get", "clusters")

@@ -119,7 +119,7 @@ func TestDeployPushes(t *testing.T) {
 func TestDeployLoadsIntoKind(t *testing.T) {
 	c, tools := withCluster(t, "kind-two", "amd64 amd64")
 	c.must("deploy", "-skip-test=yes")
-	require.NoDirExists(t, filepath.Join(c.root, "bin"))
+	require.NoFileExists(t, filepath.Join(c.root, "bin/kubectl-cnikit"))
 	calls := changes(t, tools)
 	require.Len(t, calls, 2)
 	require.Regexp(t, `^kind load image-archive \S+ --name two$`, calls[0])
@@ -147,7 +147,7 @@ func TestDeployRefusesBeforeItChangesTheCluster(t *testing.T) {
 	c, tools := withCluster(t, "kind-one", "amd64")
 	for name, test := range map[string]struct{ variable, value, flag, want string }{
 		"without a context": {variable: "FAIL", value: "kubectl config *", want: "set KUBECONFIG"},
-		"not kind":          {variable: "CONTEXT", value: "production", want: `"production" is not a cluster of kind`},
+		"not kind":          {variable: "CONTEXT", value: "production", want: `"production" is not a kind cluster`},
 		"kind elsewhere":    {variable: "CONTEXT", value: "kind-three", want: `does not list the cluster "three"`},
 		"kind fails":        {variable: "FAIL", value: "kind *", want: "install kind, or name a registry"},
 		"kindnet":           {variable: "KINDNET", value: "daemonset.apps/kindnet", want: "disableDefaultCNI: true"},

@@ -20,8 +20,6 @@ import (
 	v1 "github.com/google/go-containerregistry/pkg/v1"
 )
 
-const chartDir = "examples/bridge-vxlan/deploy/chart"
-
 // dist writes the files of a release. It replaces the directory only when all of them are complete.
 func (j *job) dist(ctx context.Context) error {
 	if j.version == "" {
@@ -44,6 +42,9 @@ func (j *job) dist(ctx context.Context) error {
 	if err := j.addChart(ctx, files, image); err != nil {
 		return err
 	}
+	if err := j.addDeployFiles(ctx, files); err != nil {
+		return err
+	}
 	if files["cnikit-"+j.version+".cdx.json"], err = j.sbom(); err != nil {
 		return err
 	}
@@ -61,7 +62,7 @@ func (j *job) dist(ctx context.Context) error {
 	if err := j.replaceDist(files); err != nil {
 		return err
 	}
-	fmt.Fprintf(j.stdout, "%swrote dist/; chart and manifest name the image %s\n", &sums, image.name())
+	fmt.Fprintf(j.stdout, "%swrote dist/; the chart and the manifests use the image %s\n", &sums, image.name())
 	return nil
 }
 
@@ -115,8 +116,8 @@ func (j *job) replaceDist(files map[string][]byte) error {
 	return os.Rename(dir, j.path("dist"))
 }
 
-// addArchives adds the plugins and the tools of each platform. The plugins are the files of the image without
-// the agent. They are not in a directory, so that tar unpacks them into /opt/cni/bin and keeps its permissions.
+// addArchives adds the agent, the plugins and the tools of each platform. The plugins are the files of the image
+// without the agent. They have no directory, so that tar unpacks them into /opt/cni/bin and keeps its permissions.
 func (j *job) addArchives(ctx context.Context, files map[string][]byte, image builtImage) error {
 	license, err := os.ReadFile(j.path("LICENSE"))
 	if err != nil {
@@ -143,7 +144,13 @@ func (j *job) addArchives(ctx context.Context, files map[string][]byte, image bu
 		if err != nil {
 			return err
 		}
-		delete(plugins, path.Base(agentPackage))
+
+		agent := path.Base(agentPackage)
+		if err := add(agent, platform{"linux", arch}, archive{agent: plugins[agent]}); err != nil {
+			return err
+		}
+
+		delete(plugins, agent)
 		if err := add("cnikit-plugins", platform{"linux", arch}, plugins); err != nil {
 			return err
 		}
@@ -195,63 +202,6 @@ func programsOf(index v1.ImageIndex, arch string) (archive, error) {
 		programs[path.Base(name)] = m
 	}
 	return programs, err
-}
-
-// addChart adds the chart with the versions and the image of the release, and the manifests made from it.
-// It packs the chart itself, because "helm package" would record the files' modification times.
-func (j *job) addChart(ctx context.Context, files map[string][]byte, image builtImage) error {
-	names, err := j.output(ctx, "git", "-C", chartDir, "ls-files", "-z")
-	if err != nil {
-		return err
-	}
-
-	chart := archive{}
-	for name := range strings.SplitSeq(strings.TrimSuffix(names, "\x00"), "\x00") {
-		content, err := os.ReadFile(j.path(chartDir + "/" + name))
-		if err != nil {
-			return err
-		}
-		chart["cnikit/"+name] = member{content: content}
-	}
-
-	version := strings.TrimPrefix(j.version, "v")
-	if err := errors.Join(
-		chart.setYAMLValue("cnikit/Chart.yaml", "version", version),
-		chart.setYAMLValue("cnikit/Chart.yaml", "appVersion", image.tag),
-		chart.setYAMLValue("cnikit/values.yaml", "  repository", image.repository),
-	); err != nil {
-		return err
-	}
-
-	name := "cnikit-" + version + ".tgz" // the name that helm gives
-	if files[name], err = chart.pack(); err != nil {
-		return err
-	}
-	if err := os.WriteFile(filepath.Join(j.work, name), files[name], 0o600); err != nil {
-		return err
-	}
-
-	return j.addManifests(ctx, files, filepath.Join(j.work, name))
-}
-
-// addManifests renders the packed chart for those who install and uninstall with kubectl.
-func (j *job) addManifests(ctx context.Context, files map[string][]byte, chart string) error {
-	helm, err := j.helm(ctx)
-	if err != nil {
-		return err
-	}
-
-	for _, m := range []struct{ file, flag, purpose string }{
-		{"cnikit.yaml", "--no-hooks", "the chart with its default values, for Kubernetes 1.30 or newer"},
-		{"uninstall.yaml", "--set=uninstall=true", "removes the network from drained nodes; see docs/run/uninstall.md"},
-	} {
-		objects, err := j.output(ctx, helm, "template", "cnikit", chart, "--namespace", "kube-system", m.flag)
-		if err != nil {
-			return err
-		}
-		files[m.file] = fmt.Appendf(nil, "# cnikit %s: %s.\n%s\n", j.version, m.purpose, objects)
-	}
-	return nil
 }
 
 // archive is the content of a tar file, by name.

@@ -8,6 +8,7 @@ import (
 	"io/fs"
 	"os"
 	"path/filepath"
+	"regexp"
 	"runtime"
 	"runtime/debug"
 	"strings"
@@ -30,11 +31,11 @@ func names(t *testing.T, dir string) (all []string) {
 	return all
 }
 
-// extract unpacks both archives of an architecture into a new directory.
+// extract unpacks the agent, the plugins and cnisanity into a new directory.
 func extract(t *testing.T, dist, arch string) string {
 	t.Helper()
 	dir := t.TempDir()
-	for _, name := range []string{"cnikit-plugins", "cnisanity"} {
+	for _, name := range []string{"cnikit-agent", "cnikit-plugins", "cnisanity"} {
 		execute(t, dir, "tar", "-xzf", filepath.Join(dist, name+"-v0.1.0-linux-"+arch+".tar.gz"))
 	}
 	return dir
@@ -49,22 +50,26 @@ func TestDist(t *testing.T) {
 
 	t.Run("files", func(t *testing.T) {
 		require.Equal(t, []string{
-			"SHA256SUMS", "cnikit-0.1.0.tgz", "cnikit-image-v0.1.0.tar",
+			"SHA256SUMS", "cnikit-0.1.0.tgz",
+			"cnikit-agent-v0.1.0-linux-amd64.tar.gz", "cnikit-agent-v0.1.0-linux-arm64.tar.gz",
+			"cnikit-deploy-v0.1.0.tar.gz", "cnikit-image-v0.1.0.tar",
 			"cnikit-plugins-v0.1.0-linux-amd64.tar.gz", "cnikit-plugins-v0.1.0-linux-arm64.tar.gz",
 			"cnikit-v0.1.0.cdx.json", "cnikit.yaml",
 			"cnisanity-v0.1.0-linux-amd64.tar.gz", "cnisanity-v0.1.0-linux-arm64.tar.gz",
+			"from-flannel.yaml",
 			"kubectl-cnikit-v0.1.0-darwin-amd64.tar.gz", "kubectl-cnikit-v0.1.0-darwin-arm64.tar.gz",
 			"kubectl-cnikit-v0.1.0-linux-amd64.tar.gz", "kubectl-cnikit-v0.1.0-linux-arm64.tar.gz",
 			"uninstall.yaml",
 		}, names(t, dist))
-		require.Equal(t, 13, strings.Count(execute(t, dist, "sha256sum", "--check", "SHA256SUMS"), ": OK"))
+		require.Equal(t, 17, strings.Count(execute(t, dist, "sha256sum", "--check", "SHA256SUMS"), ": OK"))
 		require.Empty(t, c.git("status", "--porcelain"))
 		require.Empty(t, names(t, filepath.Join(c.root, ".cache")))
 	})
 	t.Run("programs have the version, the architecture and the pins", func(t *testing.T) {
 		for arch, machine := range map[string]elf.Machine{"amd64": elf.EM_X86_64, "arm64": elf.EM_AARCH64} {
 			dir := extract(t, dist, arch)
-			require.Equal(t, []string{"LICENSE", licensesFile, "cnikit-bridge", "cnikit-ptp", "cnisanity"}, names(t, dir))
+			require.Equal(t, []string{"LICENSE", licensesFile, "cnikit-agent", "cnikit-bridge", "cnikit-ptp", "cnisanity"},
+				names(t, dir))
 			for _, name := range names(t, dir)[2:] {
 				file := filepath.Join(dir, name)
 				f, err := elf.Open(file)
@@ -124,6 +129,14 @@ func TestDist(t *testing.T) {
 		require.Contains(t, uninstall, " image: registry.example/team/cnikit:v0.1.0\n")
 		require.NotContains(t, uninstall, "localhost/cnikit")
 	})
+	t.Run("the files that the manual uses are the repository's", func(t *testing.T) {
+		dir := t.TempDir()
+		execute(t, dist, "tar", "-C", dir, "-xzf", "cnikit-deploy-v0.1.0.tar.gz")
+		execute(t, dir, "diff", "-r", "-x", "chart", "-x", "*image", "-x", "Dockerfile", "-x", "README.md",
+			"cnikit-deploy", filepath.Join(c.root, deployDir))
+		require.NoDirExists(t, filepath.Join(dir, "cnikit-deploy/chart"), "it would not name the release's image")
+		require.Equal(t, read(t, c.root, deployDir, "from-flannel.yaml"), read(t, dist, "from-flannel.yaml"))
+	})
 	t.Run("the SBOM describes the programs", func(t *testing.T) {
 		var bom cdx.BOM
 		document := strings.NewReader(read(t, dist, "cnikit-v0.1.0.cdx.json"))
@@ -169,6 +182,18 @@ func TestDist(t *testing.T) {
 		require.Equal(t, before, read(t, dist, "SHA256SUMS"))
 		execute(t, dist, "sha256sum", "--check", "SHA256SUMS")
 	})
+}
+
+func TestImageComesWithItsChart(t *testing.T) {
+	c := newClone(t)
+	c.write(chartDir+"/templates/new.yaml", "kind: Uncommitted\n")
+	out := c.must("image", "-arch", runtime.GOARCH, "-registry", startRegistry(t))
+	printed := regexp.MustCompile(`with the image (\S+)\n.* CHART=(.+)`).FindStringSubmatch(out)
+	require.NotNil(t, printed, out)
+
+	manifest := execute(t, c.root, "sh", "-c", `"$(scripts/helm.sh)" template cnikit "$0"`, printed[2])
+	require.Equal(t, 2, strings.Count(manifest, " image: "+printed[1]+"\n"))
+	require.Contains(t, manifest, "kind: Uncommitted")
 }
 
 func TestDistRefuses(t *testing.T) {

@@ -47,7 +47,7 @@ type builtImage struct{ file, repository, tag string }
 
 func (b builtImage) name() string { return b.repository + ":" + b.tag }
 
-// image writes cnikit.tar, and pushes it if a registry is named.
+// image writes cnikit.tar and its chart, and pushes the image if a registry is named.
 func (j *job) image(ctx context.Context) error {
 	j.arch = cmp.Or(j.arch, j.defaultArch())
 	image, err := j.buildImage(ctx)
@@ -60,6 +60,9 @@ func (j *job) image(ctx context.Context) error {
 	}
 	image.file = j.path("cnikit.tar")
 	fmt.Fprintf(j.stdout, "wrote cnikit.tar with the image %s\n", image.name())
+	if err := j.writeChart(image); err != nil {
+		return err
+	}
 
 	if j.registry == "" {
 		return nil
@@ -163,7 +166,7 @@ func (j *job) checkRelease(ctx context.Context) error {
 		return err
 	}
 	if changes != "" {
-		return fmt.Errorf("VERSION=%s: the work tree has changes, so its commit would not give the same files; "+
+		return fmt.Errorf("VERSION=%s: the work tree has changes, so the release would not be reproducible; "+
 			"commit them, or run \"git stash -u\":\n%s", j.version, changes)
 	}
 
@@ -229,7 +232,7 @@ func (j *job) compile(ctx context.Context, p platform, dir string, packages ...s
 	cmd := j.command(ctx, "go", append(args, packages...)...)
 	cmd.Env = p.environ(toolchain)
 	if err := cmd.Run(); err != nil {
-		return "", fmt.Errorf("build for %s: %w; if the messages above ask for an update of go.mod, run \"make tidy\"",
+		return "", fmt.Errorf("build for %s: %w; if the messages above say that go.mod needs updating, run \"make tidy\"",
 			p, err)
 	}
 	return toolchain, nil

@@ -85,13 +85,13 @@ func (j *job) parseFlags(command string, args []string) error {
 	f.StringVar(&j.version, "version", "", "VERSION of the programs, and tag of the image")
 	f.StringVar(&j.registry, "registry", "", "REGISTRY and path; the image is REGISTRY/cnikit")
 	if command != "dist" {
-		f.StringVar(&j.arch, "arch", "", "ARCH of the nodes, several with commas")
+		f.StringVar(&j.arch, "arch", "", "ARCH of the nodes, comma-separated")
 		f.StringVar(&j.programs, "programs", "", "directory with PROGRAMS that are already built, as for mkimage -bin")
 	}
 	if command == "deploy" {
 		f.StringVar(&j.namespace, "namespace", "kube-system", "NAMESPACE of the agents")
 		f.StringVar(&j.values, "values", "", "file with VALUES of the chart")
-		f.Func("skip-test", "SKIP_TEST: yes omits the test of the network", func(value string) error {
+		f.Func("skip-test", "SKIP_TEST: yes skips the network test", func(value string) error {
 			j.skipTest = value == "yes"
 			if !j.skipTest && value != "" && value != "no" {
 				return errors.New("set SKIP_TEST to yes or no")
