@@ -51,6 +51,7 @@ func startKind(t *testing.T) *kindCluster {
 		"KIND_CLUSTER_NAME":          name,
 		"KIND_EXPERIMENTAL_PROVIDER": k.engine,
 		"REGISTRY":                   "",
+		"CHART":                      "examples/bridge-vxlan/deploy/chart", // Helm keeps the image of make deploy
 		"TOOLS":                      k.tools,
 	}
 	k.shell(t, `ln -s "$(scripts/helm.sh)" "$PWD/bin/kubectl-cnikit" "$TOOLS"`) // make deploy builds the plugin

@@ -53,6 +53,7 @@ func (s *suite) newOperator(t *testing.T, dir string) *operator {
 		"KUBECONFIG":   file,
 		"KUBECACHEDIR": filepath.Join(o.tools, "cache"),
 		"CHART":        "examples/bridge-vxlan/deploy/chart",
+		"DEPLOY":       "examples/bridge-vxlan/deploy",
 	}
 	return o
 }

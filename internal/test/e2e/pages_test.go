@@ -118,6 +118,16 @@ func TestEveryBlockHasAProcedure(t *testing.T) {
 	}
 }
 
+// An operator may have only the files of a release.
+func TestOnlyBuildsNeedAClone(t *testing.T) {
+	builds := []string{"deploy from source", "push image", "install plugin", "build agent"}
+	for name, b := range documented(t) {
+		if !slices.Contains(builds, name) {
+			assert.NotRegexp(t, `\b(make |go |examples/|scripts/)`, b.text, "%s: the block %q", b.page, name)
+		}
+	}
+}
+
 func TestParsePage(t *testing.T) {
 	page := strings.ReplaceAll(`
 1. A step, with 'kubectl get nodes' and 'helm rollback':

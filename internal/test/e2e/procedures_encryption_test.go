@@ -13,8 +13,7 @@ import (
 
 // testEncryption changes a running network to WireGuard and back, and then installs one with WireGuard.
 func (o *operator) testEncryption(t *testing.T) {
-	o.vars["VALUES"] = o.provideWireGuard(t)
-	defer delete(o.vars, "VALUES")
+	o.shell(t, "cp '"+o.provideWireGuard(t)+"' values.yaml")
 	o.vars["POD_RANGES"] = cluster.PodRanges
 	o.run(t, "install")
 	o.settled(t)

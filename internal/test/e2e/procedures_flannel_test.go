@@ -56,6 +56,7 @@ func TestFromFlannel(t *testing.T) {
 			o.startRegistry(t)
 			o.vars["PROGRAMS"] = t.TempDir() // TestProcedures covers the build with the pins
 			o.shell(t, `CGO_ENABLED=0 go build -C "$TREE" -o "$PROGRAMS" ./examples/bridge-vxlan/cnikit-{agent,bridge}`)
+			o.buildChart(t)
 			configured := strings.NewReplacer(`"vxlan"`, `"`+c.backend+`"`, `"EnableNFTables": false`,
 				fmt.Sprintf(`"EnableNFTables": %t, "EnableIPv6": true, "IPv6Network": "fd00:10:244::/56"`, c.nftables),
 			).Replace(manifest)

@@ -27,6 +27,7 @@ func (o *operator) testThirdRelease(t *testing.T) {
 	requireUntouched(t, pods[0], pods[1], func() {
 		o.patchAgents(t)
 		o.run(t, "upgrade")
+		require.NotEqual(t, o.vars["IMAGE"], o.agents(t, "image"), "Helm has kept the old tag")
 		require.NotRegexp(t, "-flowtable|-keep-source", o.agents(t, "args"))
 		for _, n := range o.nodes {
 			require.Empty(t, shellOn(t, n, "nft list ruleset | grep flowtable || true"))
@@ -46,7 +47,9 @@ func (o *operator) testThirdRelease(t *testing.T) {
 
 // testRecovery recovers from a broken upgrade, from a plain "helm uninstall", and from a removal.
 func (o *operator) testRecovery(t *testing.T) {
-	o.run(t, "install")
+	deployed := o.run(t, "deploy from source")
+	require.Contains(t, deployed, "all probes passed")
+	o.vars["CHART"] = find(t, chartOfBuild, deployed)
 	o.settled(t)
 	pods := o.runPods(t, "steady", o.nodes...)
 	requireAllPairs(t, pods...)
@@ -71,7 +74,10 @@ func (o *operator) testRecovery(t *testing.T) {
 	o.removeWithHelm(t)
 
 	o.run(t, "clean nodes")
-	o.run(t, "install")
+	o.run(t, "cancel uninstall")
+	o.settled(t)
+	o.run(t, "clean nodes")
+	o.run(t, "deploy from source") // it also cancels
 	o.settled(t)
 	requireAllPairs(t, o.runPods(t, "again", o.nodes...)...)
 	o.run(t, "drain")

@@ -7,6 +7,7 @@ import (
 	"os/exec"
 	"path/filepath"
 	"regexp"
+	"runtime"
 	"strings"
 	"testing"
 	"time"
@@ -44,6 +45,7 @@ func TestProcedures(t *testing.T) {
 	o.startRegistry(t)
 	o.vars["GOBIN"] = o.tools
 	o.run(t, "install plugin")
+	o.buildChart(t)
 	scenarios := []struct {
 		name string
 		run  func(*testing.T)
@@ -59,6 +61,7 @@ func TestProcedures(t *testing.T) {
 	}
 	ran := 0
 	for _, scenario := range scenarios {
+		o.shell(t, "rm -f values.yaml")
 		if !t.Run(scenario.name, func(t *testing.T) { ran++; scenario.run(t) }) {
 			return // the next scenario would find its remains
 		}
@@ -81,6 +84,22 @@ func (o *operator) clone(t *testing.T) {
 		git init -q; mkdir -p .git/info; echo '*' >.git/info/exclude
 		ln -s "${CNIKIT_HELM:-$(scripts/helm.sh)}" "$TOOLS/helm"`)
 	o.commit(t)
+
+	// The pages tell the users of Helm 3 to omit this flag.
+	if strings.HasPrefix(o.shell(t, "helm version --short"), "v3.") {
+		for name, b := range o.blocks {
+			b.text = strings.ReplaceAll(b.text, " --server-side=false", "")
+			o.blocks[name] = b
+		}
+	}
+}
+
+// chartOfBuild finds the chart in the output of "make image" and "make deploy".
+const chartOfBuild = `set CHART=(.+)`
+
+// buildChart pushes the clone's image, and sets CHART to a chart that names it, as a release's chart does.
+func (o *operator) buildChart(t *testing.T) {
+	o.vars["CHART"] = find(t, chartOfBuild, o.shell(t, "make image ARCH="+runtime.GOARCH))
 }
 
 // commit makes a new version, and returns its commit. With a fixed date, the next run finds it in the build cache.
@@ -175,14 +194,15 @@ func (o *operator) testHelm(t *testing.T) {
 	requireAllPairs(t, pods...)
 	requireUntouched(t, pods[0], pods[1], func() {
 		o.write(t, "values.yaml")
+		before := o.agents(t, "image")
 		o.run(t, "options")
-		options, before := o.agents(t, "args"), o.agents(t, "image")
+		options := o.agents(t, "args")
 		require.Contains(t, options, "-keep-source")
-		o.run(t, "helm alone")
 		require.Equal(t, before, o.agents(t, "image"))
 		o.lookAtAgents(t)
 
 		version := o.commit(t)
+		o.buildChart(t)
 		out := o.run(t, "upgrade")
 		require.Regexp(t, "Version: .*"+version, out)
 		require.Equal(t, options, o.agents(t, "args"))
@@ -190,6 +210,7 @@ func (o *operator) testHelm(t *testing.T) {
 		o.vars["REVISION"] = find(t, `(?m)^(\d+)\s.*\sdeployed\s`, out)
 
 		o.run(t, "change tunnel")
+		require.Regexp(t, `"-port=4799","-vni=6000".*"-keep-source=`, o.agents(t, "args"))
 		awaitMTU(t, pods[0], 1400)
 		o.run(t, "undo mtu")
 		expectMTU(t, podMTU, pods)

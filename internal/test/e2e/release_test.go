@@ -37,7 +37,7 @@ func TestRelease(t *testing.T) {
 	o := s.newOperator(t, root)
 	o.vars["TOOLS"] = o.tools
 	o.shell(t, `ln -s "${CNIKIT_HELM:-$(scripts/helm.sh)}" "$TOOLS/helm"
-		ln -s $(command -v curl tar gzip grep sed) "$TOOLS"`)
+		ln -s $(command -v curl tar gzip grep sed mkdir cat) "$TOOLS"`)
 
 	o.startRegistry(t)
 	o.vars["OLD"] = filepath.Join(o.pushRelease(t, fifthRelease), "examples/bridge-vxlan/deploy")
@@ -45,6 +45,7 @@ func TestRelease(t *testing.T) {
 	o.dir = t.TempDir()
 	o.vars["PATH"] = o.tools
 
+	t.Run("unpack", o.unpackCandidate)
 	for _, with := range o.installers(t, notes) {
 		// After a failure, the next scenario would find its remains.
 		require.True(t, t.Run("install with "+with.name, func(t *testing.T) { o.installCandidate(t, with) }))
@@ -71,6 +72,20 @@ func (o *operator) serveCandidate(t *testing.T) string {
 	return o.shell(t, `scripts/notes.sh "$VERSION" `+server.URL+` "$REGISTRY"`)
 }
 
+// unpackCandidate checks that the manual's commands find their files and programs in the release.
+func (o *operator) unpackCandidate(t *testing.T) {
+	script := `cd "$CLONE/dist"` + "\n" +
+		blockWith(t, "run/install.md", "tar -xzf") +
+		blockWith(t, "run/troubleshooting.md", "tar -xzf") +
+		o.blocks["kustomization"].text + `
+		kubectl kustomize site
+		helm template cnikit "$CHART" -f "$DEPLOY/from-flannel.yaml"
+		kubectl cnikit version
+		test -x bin/node/cnikit-ptp
+		bin/node/cnikit-agent version`
+	require.Contains(t, o.shell(t, strings.ReplaceAll(script, "amd64", runtime.GOARCH)), "cnikit-agent "+candidate)
+}
+
 func (o *operator) installers(t *testing.T, notes string) []installer {
 	var blocks []string
 	for _, m := range regexp.MustCompile(`(?s)~~~sh\n(.*?)~~~`).FindAllStringSubmatch(notes, -1) {
@@ -78,12 +93,9 @@ func (o *operator) installers(t *testing.T, notes string) []installer {
 	}
 	require.Len(t, blocks, 7, notes)
 
-	withoutClone := strings.NewReplacer("-k site", "-f cnikit.yaml", "examples/bridge-vxlan/deploy/", "")
+	withoutClone := strings.NewReplacer("-k site", "-f cnikit.yaml", "$DEPLOY/", "")
 	byManifest := o.blocks["clean nodes by manifest"].text + o.blocks["uninstall by manifest"].text
-	byChart := "echo 'uninstall: true' >values.yaml\n" +
-		o.blocks["helm alone"].text +
-		"kubectl -n kube-system rollout status daemonset cnikit-uninstall\n" +
-		o.blocks["uninstall"].text
+	byChart := o.blocks["clean nodes"].text + o.blocks["uninstall"].text
 
 	return []installer{{
 		name: "kubectl", install: blocks[0], test: blocks[2], upgrade: blocks[3], rollBack: blocks[5],

@@ -69,7 +69,7 @@ func TestInstructionsFitTheManifests(t *testing.T) {
 		require.Contains(t, matches(t, uninstall, `^ +- name: ([a-z]+)$`), container)
 	}
 	require.Contains(t, uninstall, "\n        app.kubernetes.io/name: cnikit-uninstall\n")
-	for _, file := range matches(t, text, `-f examples/bridge-vxlan/deploy/([a-z.-]+)`) {
+	for _, file := range matches(t, text, `-f "\$DEPLOY/([a-z.-]+)`) {
 		require.FileExists(t, "../"+file)
 	}
 }
