@@ -55,7 +55,7 @@ func charts() []chart {
 			file: "bench-hooks.svg", table: "list",
 			title: "A frame through a veth pair and its eBPF hooks", axis: "nanoseconds (lower is better)",
 			rows: []string{
-				"a TCX list, one program for each hook", "dispatcher, called", "dispatcher, pasted",
+				"a TCX list, one program for each hook", "dispatcher, called", "dispatcher, inlined",
 				"lower bound: without hooks",
 			},
 			columns: []string{"10 hooks, ns", "32 hooks, ns"},

@@ -307,7 +307,7 @@ func clusterPolicyEvents(r *results) []row {
 }
 
 func hook(r *results) []row {
-	rows := []row{{"program", "a pasted hook, ns", "its counter, ns", "pasted ÷ by hand", "called ÷ calls by hand"}}
+	rows := []row{{"program", "an inlined hook, ns", "its counter, ns", "inlined ÷ by hand", "called ÷ calls by hand"}}
 	for _, kind := range []string{"TC", "XDP"} {
 		m := r.of("Dispatcher/" + kind)
 		rows = append(rows,
@@ -320,8 +320,8 @@ func list(r *results) []row {
 	rows := []row{{"a frame", "10 hooks, ns", "32 hooks, ns", "÷ list"}}
 	few, many := r.of("LivePath/10"), r.of("LivePath/32")
 	for _, way := range []variant{
-		{"a TCX list, one program for each hook", "list"}, {"dispatcher, pasted", "pasted"},
-		{"dispatcher, called", "called"}, {"pasted, shared", "shared"}, {"pasted, with an exit handler", "exit"},
+		{"a TCX list, one program for each hook", "list"}, {"dispatcher, inlined", "pasted"},
+		{"dispatcher, called", "called"}, {"inlined, shared", "shared"}, {"inlined, with an exit handler", "exit"},
 		{"lower bound: without hooks", "bare"},
 	} {
 		ns := way.name + "-ns"
@@ -341,9 +341,9 @@ func endpoints(r *results) []row {
 
 func build(r *results) []row {
 	rows := []row{{"ten hooks", "plan, build and load, ms", "load by hand, ms", "cnikit ÷ by hand"}}
-	for _, composition := range []string{"pasted", "called"} {
-		m := r.of("Build/" + composition)
-		rows = append(rows, row{composition, m("build+load-µs") / 1000, m("by-hand-load-µs") / 1000, m("build+load/by-hand")})
+	for _, way := range []variant{{"inlined", "pasted"}, {"called", "called"}} {
+		m := r.of("Build/" + way.name)
+		rows = append(rows, row{way.text, m("build+load-µs") / 1000, m("by-hand-load-µs") / 1000, m("build+load/by-hand")})
 	}
 	return rows
 }
