@@ -25,7 +25,8 @@ generate() { # FILE FLAG...; the standard input is the first comment of the file
 }
 
 generate cnikit.yaml <<'END'
-# The bridge + VXLAN network of cnikit, on every Linux node: see docs/run/install-without-helm.md.
+# The bridge + VXLAN network of cnikit, on every Linux node. See
+# https://github.com/cnikit/cnikit/blob/main/docs/run/install-without-helm.md
 #
 #   kubectl apply -f cnikit.yaml
 #
@@ -39,7 +40,8 @@ END
 
 generate uninstall.yaml --set uninstall=true <<'END'
 # Removes the network of cnikit from every Linux node. Drain the nodes first: see
-# docs/run/uninstall.md. Each pod of this DaemonSet becomes ready when its node is clean.
+# https://github.com/cnikit/cnikit/blob/main/docs/run/uninstall.md
+# Each pod of this DaemonSet becomes ready when its node is clean.
 #
 #   kubectl delete --cascade=foreground -f cnikit.yaml
 #   kubectl apply -f uninstall.yaml
@@ -54,7 +56,8 @@ rights() { # FILE VALUE NAME; the policy comes first, so that the permission nev
 }
 
 rights advertise.yaml advertise advertise <<'END'
-# The RBAC permission that the agent needs for -advertise: see docs/run/configure.md.
+# The RBAC permission that the agent needs for -advertise. See
+# https://github.com/cnikit/cnikit/blob/main/docs/run/configure.md
 END
 rights components/advertise/rights.yaml advertise advertise </dev/null
 rights components/events/rights.yaml events events </dev/null

@@ -78,6 +78,9 @@ helm rollback cnikit -n kube-system
 Verify downloads with \`sha256sum -c --ignore-missing SHA256SUMS\`.
 
 - \`uninstall.yaml\` [removes the network without Helm]($tree/docs/run/uninstall.md#without-helm).
+- \`from-flannel.yaml\` has the Helm values for a [migration from flannel]($tree/docs/run/migrate-from-flannel.md).
+- \`cnikit-deploy-$tag.tar.gz\` unpacks into the manual's \`\$DEPLOY\`: the kustomize base, alerts and host settings.
+- \`cnikit-agent-*\` is the agent, for use outside its image.
 - \`cnikit-image-$tag.tar\` is the image as an OCI archive, for nodes without a registry.
 - \`cnikit-plugins-*\` unpacks into \`/opt/cni/bin\`, for use without the agent's image.
 - \`cnisanity-*\` [tests any CNI plugin]($tree/docs/sdk/test-a-plugin.md).

@@ -75,7 +75,7 @@ func TestProjects(t *testing.T) {
 		"plugin":      {"Dockerfile", name + ".yaml", "rollout.sh"},
 		"main-plugin": {"Dockerfile", name + ".yaml", "rollout.sh", "10-" + name + ".conflist", "network-attachment.yaml"},
 		"network":     {"Dockerfile", name + ".yaml", "gateways/conformance_test.go", "cmd/" + name + "-plugins/main.go"},
-		"extension":   {"Dockerfile", name + ".yaml", "bpf/ports.c", "ports_sums.go"},
+		"extension":   {"Dockerfile", name + ".yaml", name + "-cilium.yaml", "bpf/ports.c", "ports_sums.go"},
 	} {
 		t.Run(kind, func(t *testing.T) {
 			dir := generated(t, kind, module)
@@ -105,7 +105,7 @@ func TestProjects(t *testing.T) {
 
 func checkFile(t *testing.T, file, content string) {
 	const leftovers = `pod-sysctl|point-to-point|custom-agent|custom-backend|datapath-extension|extensions/ports|` +
-		`"routed|"cnikit\.io"|run/routed|\b156\b|\b9700\b|<no value>`
+		`"routed|"cnikit\.io"|run/routed|\b156\b|\b9700\b|<no value>|(name: |/)datapathextension`
 	if !slices.Contains([]string{".mod", ".sum", ".o"}, path.Ext(file)) {
 		assert.Empty(t, regexp.MustCompile(leftovers).FindAllString(file+" "+content, -1), file)
 	}

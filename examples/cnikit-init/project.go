@@ -226,6 +226,7 @@ func (p *project) nameReplacer() *strings.Replacer {
 		pairs = append(pairs, `"routed"`, "name", "/run/routed", "/run/"+p.Name, `"cnikit.io"`, "name")
 	case "extension":
 		pairs = append(pairs, "/extensions/ports/", "/extensions/"+p.Name+"/")
+		pairs = append(pairs, "datapathextension", strings.ReplaceAll(p.Name, "-", "")) // Cilium allows no hyphen
 	}
 	return strings.NewReplacer(pairs...)
 }

@@ -1,4 +1,5 @@
-# The RBAC permission that the agent needs for -advertise: see docs/run/configure.md.
+# The RBAC permission that the agent needs for -advertise. See
+# https://github.com/cnikit/cnikit/blob/main/docs/run/configure.md
 # Generated from the chart by "make manifests".
 apiVersion: admissionregistration.k8s.io/v1
 kind: ValidatingAdmissionPolicy

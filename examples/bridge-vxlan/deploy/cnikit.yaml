@@ -1,4 +1,5 @@
-# The bridge + VXLAN network of cnikit, on every Linux node: see docs/run/install-without-helm.md.
+# The bridge + VXLAN network of cnikit, on every Linux node. See
+# https://github.com/cnikit/cnikit/blob/main/docs/run/install-without-helm.md
 #
 #   kubectl apply -f cnikit.yaml
 #

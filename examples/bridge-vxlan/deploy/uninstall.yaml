@@ -1,5 +1,6 @@
 # Removes the network of cnikit from every Linux node. Drain the nodes first: see
-# docs/run/uninstall.md. Each pod of this DaemonSet becomes ready when its node is clean.
+# https://github.com/cnikit/cnikit/blob/main/docs/run/uninstall.md
+# Each pod of this DaemonSet becomes ready when its node is clean.
 #
 #   kubectl delete --cascade=foreground -f cnikit.yaml
 #   kubectl apply -f uninstall.yaml
