@@ -4,6 +4,7 @@ import (
 	"errors"
 	"fmt"
 	"io/fs"
+	"math"
 	"net"
 	"net/netip"
 	"os"
@@ -188,9 +189,31 @@ func OwnUser(t testing.TB) bool {
 	t.Helper()
 	return own(t, NetAdmin, &syscall.SysProcAttr{
 		Cloneflags:  syscall.CLONE_NEWUSER | syscall.CLONE_NEWNET | syscall.CLONE_NEWNS,
-		UidMappings: []syscall.SysProcIDMap{{HostID: os.Getuid(), Size: 1}},
-		GidMappings: []syscall.SysProcIDMap{{HostID: os.Getgid(), Size: 1}},
+		UidMappings: idMappings("/proc/self/uid_map", os.Getuid()),
+		GidMappings: idMappings("/proc/self/gid_map", os.Getgid()),
 	})
+}
+
+// idMappings lets root keep all IDs of its namespace, because it has no power over the files of an unmapped user, such
+// as the home directory under sudo. Anyone else may map only their own ID.
+func idMappings(file string, own int) []syscall.SysProcIDMap {
+	const needed = 1<<unix.CAP_SETUID | 1<<unix.CAP_SETGID
+	var caps [2]unix.CapUserData
+	_ = unix.Capget(&unix.CapUserHeader{Version: unix.LINUX_CAPABILITY_VERSION_3}, &caps[0]) // none after an error
+
+	text, err := os.ReadFile(file)
+	if err != nil || own != 0 || caps[0].Effective&needed != needed {
+		return []syscall.SysProcIDMap{{HostID: own, Size: 1}}
+	}
+
+	var mappings []syscall.SysProcIDMap
+	for line := range strings.Lines(string(text)) {
+		var first, outside, size int64
+		_, _ = fmt.Sscan(line, &first, &outside, &size) // the kernel wrote it
+		mappings = append(mappings,
+			syscall.SysProcIDMap{ContainerID: int(first), HostID: int(first), Size: int(min(size, math.MaxInt))})
+	}
+	return mappings
 }
 
 // OwnMounts is [OwnUser] for a test that changes mounts, as root.

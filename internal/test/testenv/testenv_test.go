@@ -286,3 +286,19 @@ func TestSection(t *testing.T) {
 		assert.Contains(t, run(t, "", name), "doc.go has no section between the marks; add", name)
 	}
 }
+
+// Under sudo, the home directory belongs to another user, and may be closed to everyone else.
+func TestOwnUserKeepsAccessToOtherUsersFiles(t *testing.T) {
+	const variable = "CNIKIT_TESTENV_HOME"
+	if os.Getenv(variable) == "" {
+		testenv.Root(t)
+		home := filepath.Join(t.TempDir(), "home")
+		require.NoError(t, os.Mkdir(home, 0o750))
+		testenv.Need(t, "a second user", os.Chown(home, 1001, 1001))
+		t.Setenv(variable, home)
+	}
+
+	if testenv.OwnUser(t) {
+		require.NoError(t, os.Mkdir(filepath.Join(os.Getenv(variable), "cache"), 0o700))
+	}
+}
