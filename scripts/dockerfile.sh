@@ -12,6 +12,7 @@ export BUILDAH_ISOLATION=chroot GOTOOLCHAIN=auto
 buildah() { command buildah --root "$dir/storage" --runroot "$dir/run" --storage-driver vfs "$@"; }
 
 scripts/retry.sh go -C $pins mod download
+scripts/retry.sh go -C internal/tools/release mod download
 mkdir -p "$dir"/base/{bin,tmp}
 cp "$(command -v busybox)" "$dir/base/bin/"
 ln -s busybox "$dir/base/bin/sh"
@@ -28,6 +29,7 @@ buildah build --pull-never -f examples/bridge-vxlan/deploy/Dockerfile -t localho
 
 container=$(buildah from --pull-never localhost/cnikit)
 buildah run "$container" /bin/cnikit-agent version | grep -F " $version "
+grep -F '==> k8s.io/client-go/LICENSE <==' "$(buildah mount "$container")/licenses/THIRD_PARTY_LICENSES"
 for plugin in bandwidth bridge ipam loopback notices portmap ptp; do
 	buildah run "$container" "/bin/cnikit-$plugin" -version | grep -F " $version "
 done

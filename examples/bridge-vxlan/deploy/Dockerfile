@@ -13,6 +13,7 @@ FROM --platform=$BUILDPLATFORM ${GO_IMAGE} AS build
 WORKDIR /src
 COPY . .
 ENV CGO_ENABLED=0 GOTOOLCHAIN=auto GOFLAGS="-trimpath -buildvcs=false -mod=mod"
+RUN go build -C internal/tools/release -o /release .
 # The default is the Go and the dependencies of a release. NEWEST=true takes the newest dependencies, and
 # NEWEST=false the lowest, which go.mod names.
 ARG NEWEST
@@ -23,7 +24,8 @@ ENV GOARCH=${TARGETARCH}
 ARG VERSION
 RUN { [ -n "${NEWEST}" ] || cd internal/tools/release/pins; } && from=github.com/cnikit/cnikit/examples/bridge-vxlan && \
     go build -ldflags="-s -w -X main.version=${VERSION} -X $from/plugins.version=${VERSION}" -o /out/ \
-    $from/cnikit-agent $from/cnikit-bridge
+    $from/cnikit-agent $from/cnikit-bridge && \
+    /release licenses $from/cnikit-agent $from/cnikit-bridge >/THIRD_PARTY_LICENSES
 RUN ln -s cnikit-bridge /out/cnikit-bandwidth
 RUN ln -s cnikit-bridge /out/cnikit-ipam
 RUN ln -s cnikit-bridge /out/cnikit-loopback
@@ -31,10 +33,11 @@ RUN ln -s cnikit-bridge /out/cnikit-notices
 RUN ln -s cnikit-bridge /out/cnikit-portmap
 RUN ln -s cnikit-bridge /out/cnikit-ptp
 
-# The image has only two static programs and their license, without a shell, libraries or files of a distribution.
+# The image has only two static programs and their licenses, without a shell, libraries or files of a distribution.
 FROM scratch
 COPY --from=build /out/ /bin/
 COPY LICENSE /licenses/LICENSE
+COPY --from=build /THIRD_PARTY_LICENSES /licenses/
 ARG VERSION
 LABEL org.opencontainers.image.title="cnikit"
 LABEL org.opencontainers.image.description="The node agent and CNI plugins of the bridge + VXLAN network"

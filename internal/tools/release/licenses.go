@@ -5,6 +5,7 @@ import (
 	"fmt"
 	"maps"
 	"os"
+	"os/exec"
 	"path"
 	"path/filepath"
 	"regexp"
@@ -27,24 +28,18 @@ type dependency struct{ module, pkg, dir string }
 // writeLicenses writes the dependencies' licenses and notices beside the programs of each architecture, because most
 // licenses must accompany a binary. One text covers all programs, so that several archives can share a directory.
 func (j *job) writeLicenses(ctx context.Context) error {
-	texts := map[string][]byte{}
+	var linked []dependency
 	for _, e := range j.executables() {
 		dependencies, err := j.dependenciesOf(ctx, e)
 		if err != nil {
 			return err
 		}
-		for _, d := range dependencies {
-			found, err := d.licenses()
-			if err != nil {
-				return err
-			}
-			maps.Copy(texts, found)
-		}
+		linked = append(linked, dependencies...)
 	}
 
-	all := []byte(licensesIntro)
-	for _, name := range slices.Sorted(maps.Keys(texts)) {
-		all = fmt.Appendf(all, "\n==> %s <==\n\n%s", name, texts[name])
+	all, err := joinLicenses(linked)
+	if err != nil {
+		return err
 	}
 
 	for arch := range strings.SplitSeq(j.arch, ",") {
@@ -55,19 +50,57 @@ func (j *job) writeLicenses(ctx context.Context) error {
 	return nil
 }
 
+// printLicenses prints that text for packages of the module in the current directory.
+func (j *job) printLicenses(ctx context.Context, packages []string) error {
+	linked, err := listDependencies(j.command(ctx, "go", "list"), packages...)
+	if err != nil {
+		return err
+	}
+	all, err := joinLicenses(linked)
+	if err != nil {
+		return err
+	}
+
+	_, err = j.stdout.Write(all)
+	return err
+}
+
+func joinLicenses(dependencies []dependency) ([]byte, error) {
+	texts := map[string][]byte{}
+	for _, d := range dependencies {
+		found, err := d.licenses()
+		if err != nil {
+			return nil, err
+		}
+		maps.Copy(texts, found)
+	}
+
+	all := []byte(licensesIntro)
+	for _, name := range slices.Sorted(maps.Keys(texts)) {
+		all = fmt.Appendf(all, "\n==> %s <==\n\n%s", name, texts[name])
+	}
+	return all, nil
+}
+
 func (j *job) dependenciesOf(ctx context.Context, e executable) ([]dependency, error) {
 	modFile, toolchain, err := j.writeModule(j.version)
 	if err != nil {
 		return nil, err
 	}
 
-	const format = "{{if .Module}}{{.Module.Path}} {{.ImportPath}} {{.Dir}}{{end}}"
-	cmd := j.command(ctx, "go", "list", "-C", pinsDir, "-modfile", modFile, "-deps", "-f", format, e.pkg)
+	cmd := j.command(ctx, "go", "list", "-C", pinsDir, "-modfile", modFile)
 	cmd.Env = e.platform.environ(toolchain)
+	return listDependencies(cmd, e.pkg)
+}
+
+// listDependencies completes and runs a "go list" command.
+func listDependencies(cmd *exec.Cmd, packages ...string) ([]dependency, error) {
+	const format = "{{if .Module}}{{.Module.Path}} {{.ImportPath}} {{.Dir}}{{end}}"
+	cmd.Args = slices.Concat(cmd.Args, []string{"-deps", "-f", format}, packages)
 	cmd.Stdout = nil
 	list, err := cmd.Output()
 	if err != nil {
-		return nil, fmt.Errorf("list the dependencies of %s: %w", e.name(), err)
+		return nil, fmt.Errorf("list the dependencies of %s: %w", strings.Join(packages, ", "), err)
 	}
 
 	var dependencies []dependency

@@ -5,6 +5,7 @@
 //	release image FLAGS                writes cnikit.tar, and pushes it if a registry is named
 //	release deploy FLAGS [-- HELM...]  installs the network into the cluster of the current kubeconfig, and tests it
 //	release push FILE IMAGE            pushes an image file of mkimage or of a release, and prints the digest
+//	release licenses PACKAGE...        prints the licenses of their dependencies, for the Dockerfile
 //	release registry ADDRESS           serves an empty registry on loopback for tests, and prints its address
 //
 // It reads the credentials of registries from the files of "docker login" and "podman login".
@@ -64,8 +65,11 @@ func run(ctx context.Context, root string, args []string, stdout, stderr io.Writ
 		return err
 	case len(args) == 2 && args[0] == "registry":
 		return serve(ctx, args[1], stdout)
+	case len(args) > 1 && args[0] == "licenses":
+		return j.printLicenses(ctx, args[1:])
 	case len(args) == 0 || builds[args[0]] == nil:
-		return errors.New("usage: release dist|image|deploy FLAGS, release push FILE IMAGE, release registry ADDRESS")
+		return errors.New("usage: release dist|image|deploy FLAGS, release push FILE IMAGE, " +
+			"release licenses PACKAGE..., release registry ADDRESS")
 	}
 
 	if err := j.parseFlags(args[0], args[1:]); err != nil {

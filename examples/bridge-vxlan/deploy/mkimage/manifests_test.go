@@ -100,7 +100,8 @@ func TestDockerfileMakesTheSameImage(t *testing.T) {
 	entrypoint, err := json.Marshal(i.Entrypoint)
 	require.NoError(t, err)
 	require.Equal(t, []string{string(entrypoint)}, matches(t, text, `^ENTRYPOINT (.*)$`))
-	require.Equal(t, []string{"/out/ /bin/"}, matches(t, text, `^COPY --from=build (.*)$`))
+	require.Equal(t, []string{"/out/ /bin/", "/" + otherLicenses + " /licenses/"},
+		matches(t, text, `^COPY --from=build (.*)$`))
 }
 
 // template parses the template in the ConfigMap of a manifest, as the agent does.
