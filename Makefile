@@ -14,6 +14,7 @@ BENCH      ?= .
 TABLES     ?=
 SOAK_SCALE ?= 20
 FUZZTIME   ?= 1m
+KERNEL     :=
 
 CONFORMANCE ?= write
 WIDE        ?=
@@ -31,6 +32,9 @@ NESTED := $(wildcard internal/*/*/go.mod internal/*/*/*/go.mod)
 
 # A clone that root builds for another owner has no readable version stamp.
 export GOFLAGS ?= -buildvcs=false
+
+# Under sudo, the clone's owner gets the built files and caches back, also after a failure.
+RESTORE_OWNER := $(if $(SUDO_UID),trap scripts/restore-owner.sh EXIT;)
 
 # In a fresh clone, the lab and the tests spend half of their time building, which is faster without debug information.
 # CI shares its build cache with other commands instead.
@@ -61,16 +65,6 @@ setup-guest:
 setup-bench: # a guest counts the instructions of packets
 	@if [ "$$(id -u)" = 0 ]; then scripts/setup.sh test guest; else scripts/setup.sh; fi
 
-.PHONY: setup-soak
-setup-soak: setup-test setup-guest # more kernels
-	@scripts/setup.sh rules
-	@scripts/kernels.sh 5.10 6.1 6.18 newest
-
-.PHONY: setup-arm64
-setup-arm64: setup-guest
-	@scripts/setup.sh arm64
-	@scripts/kernels.sh $(KERNEL)
-
 .PHONY: setup-e2e
 setup-e2e: # only root can run that tier
 	@if [ "$$(id -u)" = 0 ]; then scripts/setup.sh e2e; else scripts/setup.sh; fi
@@ -88,7 +82,7 @@ cnitool: setup
 # A lab that stays up suggests commands with cnitool.
 .PHONY: lab
 lab: setup $(if $(findstring -keep,$(LABFLAGS)),cnitool) ## Run the three-node cluster on this machine (root; LABFLAGS='-keep ...').
-	CGO_ENABLED=0 GOGC=400 $(GO) build -ldflags=-w -o $(BIN)/ $(LAB_PROGRAMS)
+	$(RESTORE_OWNER) CGO_ENABLED=0 GOGC=400 $(GO) build -ldflags=-w -o $(BIN)/ $(LAB_PROGRAMS)
 	$(BIN)/cnikit-lab -bin $(BIN) $(LABFLAGS)
 
 PINS := internal/tools/release/pins
@@ -121,7 +115,7 @@ vulncheck: ## Look for known vulnerabilities in the released programs (VULNDB=UR
 
 .PHONY: test
 test: setup-test ## Run the tests (root; RUN=regexp; CNIKIT_SCALE=1 adds the long ones, CI=true also the race detector and a cluster).
-	@GO=$(GO) scripts/test.sh $(TESTFLAGS)
+	@$(RESTORE_OWNER) GO=$(GO) scripts/test.sh $(TESTFLAGS)
 
 .PHONY: guest
 guest: setup-guest ## Run the tests that need another kernel, in emulated machines with Linux 6.12.
@@ -183,11 +177,16 @@ soak-oldest-agent-2: SKIP = $(BUILD_TESTS)|^Test[A-P]
 RACE = -race
 soak-overlay: RACE =
 
+# $(call kernels,PART) lists the guest kernels of a part.
 # Tests skip what a kernel is too old for. Before Linux 6.1 that is the whole datapath.
-soak-oldest-%:                       KERNEL = 5.10
-soak-oldest-datapath soak-bare:      KERNEL = 6.1
-soak-middle-datapath soak-flowtable: KERNEL = 6.12
-soak-arm64:                          KERNEL = 6.12-arm64
+kernels = $(strip $(or \
+	$(if $(filter $(GUESTS),$(1)),$(KERNEL)), \
+	$(if $(filter oldest-datapath bare,$(1)),6.1), \
+	$(if $(filter oldest-%,$(1)),5.10), \
+	$(if $(filter arm64,$(1)),6.12-arm64), \
+	$(if $(filter middle-datapath flowtable cnitest newest peers conformance,$(1)),6.12), \
+	$(if $(filter datapath extension,$(1)),6.1 6.12 6.18 newest), \
+	$(if $(filter cni overlay rest,$(1)),5.10 6.1 6.12 6.18 newest)))
 
 soak-flowtable: PACKAGES = $(if $(RUN),,-run '^TestFlowtable') ./overlay/agent
 
@@ -199,18 +198,23 @@ soak-bare:  PACKAGES = $(call except,./...,$(BPF_PACKAGES) $(BUILD_PACKAGES))
 soak-arm64: PACKAGES = ./examples/bridge-vxlan/lab ./datapath ./datapath/attach ./datapath/extension \
 	$(addprefix ./cni/,bridge ptp portmap loopback internal/pair) ./ipam/plugin ./overlay/vxlan ./overlay/policy/...
 
-.PHONY: soak soak-parts $(SOAK:%=soak-%)
+.PHONY: soak soak-parts soak-kernels $(SOAK:%=soak-%) $(SOAK:%=setup-soak-%)
 soak: $(SOAK:%=soak-%) ## Run every test at full size (SOAK_SCALE=20); make soak-PART runs one part.
 soak-parts: ## List the parts of soak.
 	@echo $(SOAK)
+soak-kernels:
+	@echo $(call kernels,$(PART))
 
-$(filter-out soak-kind soak-release,$(SOAK:%=soak-%)): setup-soak
+$(SOAK:%=setup-soak-%): setup-soak-%:
+	@CNIKIT_KERNELS='$(call kernels,$*)' scripts/setup.sh $(filter-out guest,$(TIERS)) rules \
+		$(if $(call kernels,$*),guest) $(filter arm64,$*)
+
+$(filter-out soak-kind soak-release,$(SOAK:%=soak-%)): soak-%: setup-soak-%
 $(HOST:%=soak-%):
 	CNIKIT_SCALE=$(SOAK_SCALE) CGO_ENABLED=1 GORACE=atexit_sleep_ms=0 timeout 1h $(GO) test $(RACE) -count=1 -parallel 4 -timeout 1h $(TESTFLAGS) $(PACKAGES)
-soak-arm64: setup-arm64
 $(GUESTS:%=soak-%):
 	CGO_ENABLED=0 $(GO) build -o $(CACHE)/ ./internal/test/guest/kerneltier
-	$(GUEST_ENV) CNIKIT_KERNEL=$(KERNEL) CGO_ENABLED=0 timeout 1h $(GO) test -v -vet=off -exec $(CURDIR)/$(CACHE)/kerneltier \
+	$(GUEST_ENV) CNIKIT_KERNEL=$(call kernels,$(@:soak-%=%)) CGO_ENABLED=0 timeout 1h $(GO) test -v -vet=off -exec $(CURDIR)/$(CACHE)/kerneltier \
 		-p 2 -parallel 4 -timeout 1h -skip '$(SKIP)' $(TESTFLAGS) $(PACKAGES)
 soak-newest:
 	scripts/newest.sh

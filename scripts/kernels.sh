@@ -31,23 +31,37 @@ archive() { # the address of Debian's archive, from the machine's own sources
 	echo "$uri"
 }
 
-source_of() { # the line of sources.list(5) for a suite
-	local uri keys=/usr/share/keyrings/debian-archive-keyring.gpg
-	uri=$(archive)
-	[ -e "$keys" ] && keys=" signed-by=$keys" || keys=
-	echo "deb [arch=$arch target=Packages$keys] $uri $1 main"
+source_of() { # URI SUITE [OPTION] prints a line of sources.list(5); an old suite may be signed with a retired key
+	local keys=/usr/share/keyrings/debian-archive signed=
+	[ ! -e $keys-keyring.gpg ] || signed=" signed-by=$keys-keyring.gpg${3:+,$keys-removed-keys.gpg}"
+	echo "deb [arch=$arch target=Packages$signed${3:+ $3}] $1 $2 main"
 }
 
+# Some time after a suite's support has ended, Debian moves it off the mirrors.
 download() { # the packages of a line's newest kernel, into the current directory
-	local line=${1%-arm64} apt=$PWD/apt names version release
+	local line=${1%-arm64} uri retired=http://archive.debian.org/debian
+	if [ -n "${CNIKIT_GUEST_SOURCE:-}" ]; then
+		download_from "$CNIKIT_GUEST_SOURCE" || die "CNIKIT_GUEST_SOURCE has no kernel $line"
+		return
+	fi
+
+	uri=$(archive)
+	download_from "$(source_of "$uri" "$(suite "$line")")" ||
+		download_from "$(source_of $retired "$(suite "$line")" check-valid-until=no)" ||
+		die "cannot fetch kernel $line from $uri or $retired"
+}
+
+download_from() { # SOURCE
+	local apt=$PWD/apt names version release
+	rm -rf "$apt" ./*.deb
 	mkdir -p "$apt"/{lists,cache/archives}/partial
-	echo "${CNIKIT_GUEST_SOURCE:-$(source_of "$(suite "$line")")}" >"$apt/sources.list"
+	echo "$1" >"$apt/sources.list"
 	# apt's own user may not enter these directories; signatures and digests are checked.
 	options=(-qq -o "Dir::Etc::sourcelist=$apt/sources.list" -o Dir::Etc::sourceparts=-
 		-o "Dir::State::lists=$apt/lists" -o "Dir::Cache=$apt/cache" -o Acquire::Languages=none
 		-o Acquire::Retries=3 -o APT::Update::Error-Mode=any -o APT::Sandbox::User=root
 		-o "APT::Architecture=$arch" -o "APT::Architectures=$arch" -o Dir::State::status=/dev/null)
-	apt-get "${options[@]}" update
+	apt-get "${options[@]}" update || return
 	names=$(apt-cache "${options[@]}" pkgnames linux-)
 	[ "$line" = newest ] && version='[0-9]+\.[0-9]+' || version=${line//./\\.}
 	for release in $(sed -nE "s/^linux-image-($version\.[0-9]+(-[0-9]+)?(\+[a-z0-9.~]+)?-$arch)$/\1/p" <<<"$names" | sort -rV); do
@@ -58,7 +72,7 @@ download() { # the packages of a line's newest kernel, into the current director
 		apt-get "${options[@]}" download "${packages[@]}"
 		return
 	done
-	die "the archive has no kernel $line"
+	return 1
 }
 
 # This machine's programs do not run on another architecture, so such a kernel gets a /usr of its own. The packages are

@@ -5,7 +5,7 @@
 #	scripts/setup.sh [TIER...]     test: also the programs that tests run
 #	                               e2e: helm, and the programs of the e2e tier's nodes
 #	                               rules: promtool, for the tests of alerts and dashboard
-#	                               guest: the emulator and the kernel of the guest tier
+#	                               guest: the emulator and the kernel of the guest tier, or those in CNIKIT_KERNELS
 #	                               arm64: the emulator for arm64 guests
 #	                               image: buildah, for the Dockerfile
 #	                               kind: kind, kubectl and helm, beside Docker or podman
@@ -20,7 +20,8 @@ die() {
 
 # The lowest Go that builds this module, from go.mod.
 need_go=$(sed -n 's/^go //p' go.mod)
-command -v go >/dev/null || die "Go is missing: install Go $need_go or newer from https://go.dev/dl/ and put it on PATH"
+command -v go >/dev/null || die "Go is missing: install Go $need_go or newer from https://go.dev/dl/ and put it on PATH;" \
+	'sudo resets that, so use: sudo env "PATH=$PATH" make ...'
 have_go=$(go env GOVERSION) || die "this Go cannot build the module: Go $need_go or newer is needed"
 have_go=${have_go#go}
 have_go=${have_go%% *}
@@ -109,7 +110,8 @@ for mod in "${modules[@]}"; do
 done
 
 # Quick when they are in the user's cache.
-[ -z "$guests" ] || scripts/retry.sh scripts/kernels.sh 6.12 || {
-	[ "${CI:-}" != true ] || die "no kernels for the guest tier"
+read -ra kernels <<<"${CNIKIT_KERNELS:-6.12}"
+[ -z "$guests" ] || scripts/retry.sh scripts/kernels.sh "${kernels[@]}" || {
+	[[ ${CI:-} != true && -z ${CNIKIT_KERNELS:-} ]] || die "no kernels for the guest tier"
 	echo "setup: no kernels, so the tests of the guest tier will be skipped" >&2
 }

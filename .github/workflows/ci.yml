@@ -59,7 +59,7 @@ jobs:
           persist-credentials: false
       - uses: actions/setup-go@b7ad1dad31e06c5925ef5d2fc7ad053ef454303e # v7.0.0
         with:
-          go-version: stable
+          go-version-file: .github/go-version
           cache-dependency-path: internal/tools/release/**/go.sum
       - name: Run every command of the tutorial on kind
         run: |

@@ -31,7 +31,7 @@ jobs:
           persist-credentials: false
       - uses: actions/setup-go@b7ad1dad31e06c5925ef5d2fc7ad053ef454303e # v7.0.0
         with:
-          go-version: stable # it fetches the Go of the pins
+          go-version-file: .github/go-version # it fetches the Go of the pins
           cache: false # other runs must not supply compiled code
 
       - name: Name the registry

@@ -1,5 +1,5 @@
-# Runs each part of "make soak" and govulncheck every night. These are long, or follow the releases of other projects,
-# so they do not gate a change.
+# Runs each part of "make soak", govulncheck and the newest Go every night. These are long, or follow the releases of
+# other projects, so they do not gate a change.
 name: soak
 
 on:
@@ -50,9 +50,25 @@ jobs:
         with:
           fetch-depth: 0 # upgrades start from the released commits
           persist-credentials: false
+      - id: kernels
+        run: echo "list=$(make -s soak-kernels PART=${{ matrix.part }})" >>"$GITHUB_OUTPUT"
       - uses: ./.github/actions/run
         with:
           cache: lab tests # as in ci.yml
-          # The part kind uses the runner's Docker, kind and kubectl, and no guests.
-          kernels: ${{ matrix.part != 'kind' && '5.10 6.1 6.12 6.18 newest' || '' }}${{ matrix.part == 'arm64' && ' 6.12-arm64' || '' }}
+          kernels: ${{ steps.kernels.outputs.list }}
           command: make soak-${{ matrix.part }}
+
+  newest-go:
+    runs-on: ubuntu-24.04
+    timeout-minutes: 120
+    steps:
+      - uses: actions/checkout@3d3c42e5aac5ba805825da76410c181273ba90b1 # v7.0.1
+        with:
+          fetch-depth: 0
+          persist-credentials: false
+      - uses: ./.github/actions/run
+        with:
+          go: stable
+          cache: lab tests
+          kernels: "6.12"
+          command: bash .ci/run setup vet lab tests clean

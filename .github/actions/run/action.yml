@@ -12,6 +12,9 @@ inputs:
   kernels:
     description: the guest kernels that the command needs, as for scripts/kernels.sh
     default: ""
+  go:
+    description: a version of Go instead of the one in .github/go-version
+    default: ""
 
 runs:
   using: composite
@@ -19,7 +22,8 @@ runs:
     - uses: actions/setup-go@b7ad1dad31e06c5925ef5d2fc7ad053ef454303e # v7.0.0
       id: go
       with:
-        go-version: stable
+        go-version: ${{ inputs.go }}
+        go-version-file: ${{ inputs.go == '' && '.github/go-version' || '' }}
         cache: false # it would share one cache between all jobs
     - name: Cache modules and compiled code
       uses: actions/cache@0057852bfaa89a56745cba8c7296529d2fc39830 # v4.3.0
@@ -30,7 +34,7 @@ runs:
         key: go-${{ inputs.cache }}-${{ steps.go.outputs.go-version }}-${{ hashFiles('**/go.sum') }}
         restore-keys: go-${{ inputs.cache }}-${{ steps.go.outputs.go-version }}-
     - name: Cache guest kernels, helm and the programs of Kubernetes
-      if: inputs.kernels != ''
+      if: contains(inputs.cache, 'tests')
       uses: actions/cache@0057852bfaa89a56745cba8c7296529d2fc39830 # v4.3.0
       with:
         path: |

@@ -21,6 +21,15 @@ func TestWorkflowRunsEverySection(t *testing.T) {
 	require.ElementsMatch(t, strings.Fields(all[1]), run)
 }
 
+func TestOnlyNightlyJobsFollowGoReleases(t *testing.T) {
+	require.Regexp(t, `^1\.\d+\.\d+\n$`, read(t, repository, ".github/go-version"))
+	for _, file := range []string{"workflows/ci.yml", "workflows/release.yml", "actions/run/action.yml"} {
+		text := read(t, repository, ".github/"+file)
+		require.NotContains(t, text, "stable", file)
+		require.Equal(t, strings.Count(text, "actions/setup-go@"), strings.Count(text, "go-version-file:"), file)
+	}
+}
+
 func TestNotes(t *testing.T) {
 	c := clone{t, t.TempDir()}
 	c.write("scripts/notes.sh", read(t, repository, "scripts/notes.sh"))
