@@ -123,7 +123,7 @@ func (h handler[C]) call(ctx context.Context, r *Request[C]) ([]byte, error) {
 	}
 
 	if r.noValidList {
-		r.Log.Info("GC removes nothing: the runtime gave null for the list of valid attachments")
+		r.Log.Info("GC removes nothing: the runtime sent null for the list of valid attachments")
 		return nil, nil
 	}
 
@@ -157,7 +157,7 @@ func (h handler[C]) add(ctx context.Context, r *Request[C]) ([]byte, error) {
 			return err
 		}
 		if err := ctx.Err(); err != nil {
-			return Errorf(CodeTryAgain, "ADD was cancelled before it was done: %w", context.Cause(ctx))
+			return Errorf(CodeTryAgain, "ADD was canceled before it was done: %w", context.Cause(ctx))
 		}
 		if result == nil {
 			return errors.New("the Add function returned neither a result nor an error")
@@ -240,20 +240,39 @@ func recoverPanic(log *slog.Logger, fn func() error) (err error) {
 	return fn()
 }
 
-// panicSite returns the innermost function outside the runtime that panicked. It must
+// panicSite returns the innermost function of the panicking stack outside the standard library. It must
 // be called by the deferred function that recovered.
 func panicSite() string {
 	pcs := make([]uintptr, 32)
 	n := runtime.Callers(3, pcs) // skip Callers, panicSite and the deferred function
 	frames := runtime.CallersFrames(pcs[:n])
 
+	var module string
+	if info, ok := debug.ReadBuildInfo(); ok {
+		module = info.Main.Path
+	}
+
 	for {
 		frame, more := frames.Next()
-		if !strings.HasPrefix(frame.Function, "runtime.") {
+		if !inStandardLibrary(frame.Function, module) {
 			return fmt.Sprintf("%s (%s:%d)", frame.Function, frame.File, frame.Line)
 		}
 		if !more {
-			return "an unknown place"
+			return "an unknown location"
 		}
 	}
+}
+
+// inStandardLibrary reports whether a function, such as "net/netip.MustParseAddr", is in the standard library, whose
+// import paths have no dot in their first element. Package main and a main module such as "myplugin" have none either.
+// File names would not tell, because -trimpath removes GOROOT from them.
+func inStandardLibrary(function, mainModule string) bool {
+	for _, own := range []string{"main.", mainModule + ".", mainModule + "/"} {
+		if strings.HasPrefix(function, own) {
+			return false
+		}
+	}
+
+	first, _, nested := strings.Cut(function, "/")
+	return !nested || !strings.Contains(first, ".")
 }
