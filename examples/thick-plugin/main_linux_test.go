@@ -5,6 +5,7 @@ import (
 	"errors"
 	"fmt"
 	"os"
+	"os/exec"
 	"path/filepath"
 	"regexp"
 	"strings"
@@ -57,6 +58,18 @@ func TestRights(t *testing.T) {
 			require.ErrorContains(t, n.without(t, right), losses[right].err)
 		})
 	}
+}
+
+func TestRelativeSocket(t *testing.T) {
+	agent := exec.CommandContext(t.Context(), build(t, "./thick-agent"), "-socket", "run/agent.sock")
+	agent.Dir, agent.Stderr = t.TempDir(), os.Stderr
+	require.NoError(t, agent.Start())
+	t.Cleanup(func() { _ = agent.Wait() })
+
+	require.Eventually(t, func() bool {
+		_, err := os.Stat(filepath.Join(agent.Dir, "run/agent.sock"))
+		return err == nil
+	}, time.Minute, 5*time.Millisecond)
 }
 
 // build copies a program out of the user's cache, which may be below /var/lib.

@@ -8,6 +8,7 @@ import (
 	"log/slog"
 	"os"
 	"os/signal"
+	"path/filepath"
 	"syscall"
 
 	"github.com/cnikit/cnikit/cni"
@@ -18,16 +19,26 @@ import (
 
 func main() {
 	socket := flag.String("socket", "/var/lib/thick-plugin/agent/agent.sock",
-		"`path` to serve at; another path needs agent.socket in the network configuration")
+		"`path` of the socket; if you change it, also set agent.socket in the network configuration")
 	flag.Parse()
+
+	if err := run(*socket); err != nil {
+		slog.Error("the agent failed", "error", err)
+		os.Exit(1)
+	}
+}
+
+func run(socket string) error {
+	socket, err := filepath.Abs(socket)
+	if err != nil {
+		return err
+	}
+
 	ctx, stop := signal.NotifyContext(context.Background(), syscall.SIGTERM, os.Interrupt)
 	defer stop()
 
 	p := bridge.Plugin()
 	p.Delegates = cni.Executors{cni.Builtin{plugin.Type: plugin.Plugin().Handler()}, cni.Exec{}}
-	agent := server.Server{Socket: *socket, Plugin: p.Handler(), Log: slog.Default()}
-	if err := agent.Run(ctx); err != nil {
-		slog.Error("the agent ends", "error", err)
-		os.Exit(1)
-	}
+	agent := server.Server{Socket: socket, Plugin: p.Handler(), Log: slog.Default()}
+	return agent.Run(ctx)
 }
