@@ -1,7 +1,7 @@
 // Package cnikit is a Go SDK for CNI plugins, overlay networks and eBPF datapaths. This package has no code; it maps
 // the packages that do. Each of them works alone and links only its own dependencies.
 //
-// To start a project, run this with plugin, network or extension as the first argument:
+// To start a project, run this with plugin, main-plugin, network or extension as the first argument:
 //
 //	go run github.com/cnikit/cnikit/examples/cnikit-init@main plugin example.com/acme/myplugin
 //

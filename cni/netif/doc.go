@@ -13,6 +13,11 @@
 //		Dst: netip.MustParsePrefix("0.0.0.0/0"), Via: netip.MustParseAddr("10.244.1.1"),
 //	})
 //
+// Use [Namespace.Interface] for several steps on one interface: it looks the name up once, and the handle survives a
+// rename. [Namespace.Named] suits a single step, such as pod.Named("lo").SetUp(), because it looks the name up on each
+// call. [Namespace.On] turns a [Link] that another method returned into a handle, without a lookup. If you only want to
+// read attributes such as the MTU or the MAC address, call [Namespace.Link].
+//
 // Give your interfaces the alias of an [Owner], so that DEL and GC find them. In a plugin,
 // [github.com/cnikit/cnikit/cni/ifconfig] does that for you.
 //
