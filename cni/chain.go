@@ -54,7 +54,7 @@ func (c chained) Handle(ctx context.Context, inv Invocation) ([]byte, error) {
 func (c chained) serve(ctx context.Context, inv Invocation) ([]byte, error) {
 	incomplete := len(c) == 0 || slices.Contains(c, nil)
 	if incomplete && !inv.Command.isCleanup() {
-		return nil, Errorf(CodeInternal, "the chain has no handlers, or one that is nil: give Chain the handlers of plugins")
+		return nil, Errorf(CodeInternal, "the chain is empty or has a nil handler: pass plugin handlers to Chain")
 	}
 
 	if inv.Command == "" {
@@ -126,7 +126,7 @@ func (c chained) version(ctx context.Context, inv Invocation) ([]byte, error) {
 	}
 
 	if len(common) == 0 {
-		return nil, Errorf(CodeIncompatibleVersion, "the plugins of the chain have no version of the specification in common")
+		return nil, Errorf(CodeIncompatibleVersion, "the plugins of the chain have no CNI version in common")
 	}
 	return versionDocument(inv.Config, common)
 }
@@ -185,7 +185,7 @@ func attach(ctx context.Context, h Handler, inv Invocation, version string) (out
 		out, err = convertResult(out, version)
 	}
 	if err == nil && ctx.Err() != nil {
-		err = Errorf(CodeTryAgain, "ADD was cancelled before it was done: %w", context.Cause(ctx))
+		err = Errorf(CodeTryAgain, "ADD was canceled before it was done: %w", context.Cause(ctx))
 	}
 	return out, refused, err
 }

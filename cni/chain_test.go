@@ -225,15 +225,15 @@ func TestChainVersion(t *testing.T) {
 			"plugin 2 of 2 of the chain: read the answer to VERSION: the document: is [], want an object",
 		},
 		"an error": {cni.Chain(some(), handlerFunc(failWith(cni.Errorf(cni.CodeIO, "no disk")))), "no disk"},
-		"empty":    {cni.Chain(some("0.4.0"), some("1.0.0")), "no version of the specification in common"},
+		"empty":    {cni.Chain(some("0.4.0"), some("1.0.0")), "version in common"},
 		"junk": {
 			cni.Chain(some(), answerWith(`{"supportedVersions":1}`)),
 			"plugin 2 of 2 of the chain: read the answer to VERSION: supportedVersions: is 1",
 		},
-		"none":             {cni.Chain(some(), answerWith(`{}`)), "no version of the specification in common"},
+		"none":             {cni.Chain(some(), answerWith(`{}`)), "version in common"},
 		"no document":      {cni.Chain(answerWith(``)), "answered VERSION with 0 bytes"},
-		"no handlers":      {cni.Chain(), "the chain has no handlers"},
-		"a handler is nil": {cni.Chain(some(), nil), "one that is nil"},
+		"no handlers":      {cni.Chain(), "chain is empty"},
+		"a handler is nil": {cni.Chain(some(), nil), "nil handler"},
 	} {
 		t.Run(name, func(t *testing.T) {
 			a := runHandler(t.Context(), c.h, environment("VERSION"), `{"cniVersion":"0.3.1"}`)

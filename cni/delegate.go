@@ -140,10 +140,10 @@ func (d *Delegate) validate() error {
 	}
 	if d.plugin == "" {
 		return Errorf(CodeInvalidConfig,
-			`type of a delegate: "" is missing; name the plugin in the configuration, an IPAM plugin in ipam.type`)
+			`delegate type "" is missing; set it in the configuration (ipam.type for an IPAM plugin)`)
 	}
 	if fault := names.Plugin(d.plugin); fault != "" {
-		return Errorf(CodeInvalidConfig, "type of a delegate: %q %s", d.plugin, fault)
+		return Errorf(CodeInvalidConfig, "delegate type %q %s", d.plugin, fault)
 	}
 	return nil
 }
@@ -192,7 +192,7 @@ func (d *Delegate) negotiate(ctx context.Context, command Command, refusal error
 		return false
 	}
 
-	log.Info("the delegate speaks another version", "version", d.version, "speaks", version)
+	log.Info("the delegate uses a different CNI version", "version", d.version, "speaks", version)
 	d.version = version
 	return true
 }

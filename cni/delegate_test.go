@@ -180,7 +180,7 @@ func TestDelegateName(t *testing.T) {
 		p.Delegates = s
 		p.Del = func(ctx context.Context, r *request) error { return r.Delegate(name).Del(ctx) }
 		e := run(p, environment("DEL"), network("1.0.0")).failedWith(t, cni.CodeInvalidConfig)
-		assert.Contains(t, e.Msg, fmt.Sprintf("type of a delegate: %q", name))
+		assert.Contains(t, e.Msg, fmt.Sprintf("delegate type %q", name))
 		assert.Empty(t, s.calls)
 	}
 }

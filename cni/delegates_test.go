@@ -189,12 +189,12 @@ func TestDelegateWithOneOption(t *testing.T) {
 
 func TestDelegateWithRefuses(t *testing.T) {
 	for want, o := range map[string]cni.DelegateOptions{
-		`IfName="a/b": contains '/'`:           {Config: []byte(`{"type":"x"}`), IfName: "a/b"},
-		`Args="A=1;B=2": argument`:             {Config: []byte(`{"type":"x"}`), Args: cni.Args{{Key: "A", Value: "1;B=2"}}},
-		`Config=[]: is not a JSON object`:      {Config: []byte(`[]`)},
-		`type of a delegate: "" is missing`:    {Config: []byte(`{}`)},
-		`type of a delegate: "../x" is not th`: {Config: []byte(`{"type":"../x"}`)},
-		`IfName="..": is not an interface`:     {Config: []byte(`[]`), IfName: "..", Args: cni.Args{{}}},
+		`IfName="a/b": contains '/'`:       {Config: []byte(`{"type":"x"}`), IfName: "a/b"},
+		`Args="A=1;B=2": argument`:         {Config: []byte(`{"type":"x"}`), Args: cni.Args{{Key: "A", Value: "1;B=2"}}},
+		`Config=[]: is not a JSON object`:  {Config: []byte(`[]`)},
+		`delegate type "" is missing`:      {Config: []byte(`{}`)},
+		`delegate type "../x" is not th`:   {Config: []byte(`{"type":"../x"}`)},
+		`IfName="..": is not an interface`: {Config: []byte(`[]`), IfName: "..", Args: cni.Args{{}}},
 	} {
 		for _, command := range []string{"ADD", "DEL", "CHECK", "STATUS", "GC"} {
 			x := &recorder{}

@@ -287,7 +287,7 @@ func (r *run) outcome(ctx context.Context, err error, inv Invocation) ([]byte, e
 	plugin := filepath.Base(r.cmd.Path)
 	if r.stdout.tooLong {
 		return nil, Errorf(CodeInternal,
-			"execute plugin %q: it was ended, because it printed more than %d bytes to standard output", plugin, maxOutput)
+			"execute plugin %q: it was killed because it printed more than %d bytes to standard output", plugin, maxOutput)
 	}
 
 	out := bytes.TrimSpace(r.stdout.kept.Bytes())
@@ -329,7 +329,7 @@ func (r *run) checkOutput(plugin string, out []byte, reported *Error, inv Invoca
 
 	if inv.Command != CommandAdd && inv.Command != CommandVersion {
 		if len(out) > 0 {
-			inv.logger().Warn("plugin printed where the specification has no result",
+			inv.logger().Warn("ignoring plugin output for a command that has no result",
 				"plugin", plugin, "command", string(inv.Command), "output", shorten(string(out), 200))
 		}
 		return nil, nil

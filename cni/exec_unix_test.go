@@ -431,7 +431,7 @@ func TestExecEndsPluginThatPrintsWithoutEnd(t *testing.T) {
 	for _, command := range []cni.Command{cni.CommandAdd, cni.CommandDel, cni.CommandVersion} {
 		dir := script(t, "flood", "exec cat /dev/zero")
 		_, err := cni.Exec{}.Execute(t.Context(), "flood", invocation(command, dir))
-		require.ErrorContains(t, err, `execute plugin "flood": it was ended, because it printed more than`, command)
+		require.ErrorContains(t, err, `execute plugin "flood": it was killed because it printed more than`, command)
 		if !testenv.Everything(t) { // megabytes take seconds under the race detector
 			return
 		}

@@ -158,7 +158,7 @@ func guardNetNS(inv Invocation, allowOwn bool) (NetNS, error) {
 
 	kind, err := inspectNetNS(ns.Path)
 	if err != nil {
-		return ns, Errorf(codeOfNetNSError(err), "look at CNI_NETNS=%q: %w", ns.Path, err)
+		return ns, Errorf(codeOfNetNSError(err), "inspect CNI_NETNS=%q: %w", ns.Path, err)
 	}
 	if kind == netnsOther || (kind == netnsOwn && allowOwn) {
 		return ns, nil

@@ -106,7 +106,7 @@ func (p Plugin[C]) validate(command Command) error {
 
 	for _, version := range p.Versions {
 		if !slices.Contains(SupportedVersions(), version) && !command.isCleanup() {
-			faults = append(faults, fmt.Errorf("plugin %q lists version %q: use versions out of %v",
+			faults = append(faults, fmt.Errorf("plugin %q lists version %q: choose from %v",
 				p.Type, version, SupportedVersions()))
 		}
 	}
@@ -190,11 +190,11 @@ func (r *Request[C]) RequirePrevResult() (*Result, error) {
 		return r.PrevResult, nil
 	case r.Command == CommandAdd:
 		return nil, Errorf(CodeInvalidConfig,
-			"prevResult is missing; put the plugin %q behind one that makes an interface, it cannot be the first of a list",
+			"prevResult is missing; the plugin %q cannot be first in a conflist, so put it after one that creates an interface",
 			r.Type)
 	}
 	return nil, Errorf(CodeInvalidConfig,
-		"prevResult is missing; %s needs the result of the ADD, give it with the request", r.Command)
+		"prevResult is missing; %s needs the result of the ADD in the request", r.Command)
 }
 
 // VerifyFunc compares one interface in a network namespace with its expected addresses

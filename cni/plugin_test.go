@@ -73,7 +73,7 @@ func TestRequirePrevResult(t *testing.T) {
 	p.Add = func(_ context.Context, r *request) (*cni.Result, error) { return r.RequirePrevResult() }
 	p.Check = func(_ context.Context, r *request) error { _, err := r.RequirePrevResult(); return err }
 	for command, want := range map[string]string{
-		"ADD":   `prevResult is missing; put the plugin "test" behind one that makes an interface`,
+		"ADD":   `prevResult is missing; the plugin "test"`,
 		"CHECK": "prevResult is missing; CHECK needs the result of the ADD",
 	} {
 		run(p, environment(command), network("1.0.0")).failedWith(t, cni.CodeInvalidConfig, want)

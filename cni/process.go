@@ -104,7 +104,7 @@ type misnamed struct {
 
 func (m misnamed) Handle(context.Context, Invocation) ([]byte, error) {
 	return nil, Errorf(CodeInvalidEnvironment,
-		"the executable is called %q; call it, or a link to it, by the name of one of its plugins: %s",
+		"the executable is called %q; rename or symlink it to the name of one of its plugins: %s",
 		m.name, strings.Join(m.plugins, ", "))
 }
 
@@ -228,7 +228,7 @@ func checkDocument(doc []byte, command Command) error {
 	hasResult := command == CommandAdd || command == CommandVersion
 	if hasResult != (len(doc) > 0) {
 		return Errorf(CodeInternal,
-			"the handler answered %s with %d bytes; ADD and VERSION have a document, other commands have none",
+			"the handler answered %s with %d bytes; ADD and VERSION must return JSON, and other commands nothing",
 			command, len(doc))
 	}
 	if hasResult && !json.Valid(doc) {
@@ -326,7 +326,7 @@ func (p retryDel) Handle(ctx context.Context, inv Invocation) ([]byte, error) {
 			return out, err
 		}
 
-		inv.logger().Warn("DEL failed and is tried again", "error", err, "after", delay)
+		inv.logger().Warn("DEL failed, retrying", "error", err, "after", delay)
 		if !wait.Sleep(ctx, delay) {
 			return out, err
 		}

@@ -56,9 +56,9 @@ func TestProcessEnvironment(t *testing.T) {
 		"ifname/white space":        {environment("ADD", "CNI_IFNAME=a\u00a0b"), []string{"CNI_IFNAME"}},
 		"ifname/dot":                {environment("ADD", "CNI_IFNAME=."), []string{"CNI_IFNAME"}},
 		"ifname/template":           {environment("ADD", "CNI_IFNAME=eth%d"), []string{"CNI_IFNAME=\"eth%d\" contains '%'"}},
-		"ifname/all":                {environment("ADD", "CNI_IFNAME=all"), []string{"CNI_IFNAME=\"all\" stands for"}},
+		"ifname/all":                {environment("ADD", "CNI_IFNAME=all"), []string{`CNI_IFNAME="all" is reserved`}},
 		"ifname/default": {
-			environment("ADD", "CNI_IFNAME=default"), []string{"CNI_IFNAME=\"default\" stands for"},
+			environment("ADD", "CNI_IFNAME=default"), []string{`CNI_IFNAME="default" is reserved`},
 		},
 		"ifname/all0":                {environment("ADD", "CNI_IFNAME=all0"), nil},
 		"del/tolerates a template":   {environment("DEL", "CNI_IFNAME=eth%d"), nil},

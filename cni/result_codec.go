@@ -201,7 +201,7 @@ func (f *fields) family(r *Result, key string) {
 	ip := IP{Address: inner.prefix("ip"), Gateway: inner.addr("gateway")}
 	routes := readList(inner, "routes", (*fields).route)
 	if ip.Address.Addr().Is4() != (key == "ip4") {
-		inner.fail("ip", "%v is of the other family", ip.Address)
+		inner.fail("ip", "%v is in the wrong IP family", ip.Address)
 	}
 	ip.Extra = inner.rest()
 	f.adoptError(inner)

@@ -180,7 +180,7 @@ func TestParseResultRefuses(t *testing.T) {
 		"nameservers": {`{"dns":{"nameservers":"a"}}`, `dns.nameservers: is "a", want a list of strings`},
 		"0.2.0: ip":   {`{"cniVersion":"0.2.0","ip4":{}}`, `ip4.ip: "" is not`},
 		"0.2.0: other family": {
-			`{"cniVersion":"0.2.0","ip6":{"ip":"10.0.0.1/8"}}`, `ip6.ip: 10.0.0.1/8 is of the other family`,
+			`{"cniVersion":"0.2.0","ip6":{"ip":"10.0.0.1/8"}}`, "ip6.ip: 10.0.0.1/8 is in the wrong IP family",
 		},
 		"0.2.0: null route": {
 			`{"cniVersion":"0.2.0","ip4":{"ip":"10.0.0.1/8","routes":[null]}}`, `ip4.routes[0]: is null`,

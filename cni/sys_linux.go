@@ -46,7 +46,7 @@ func kindOfNamespace(fd int) (netnsKind, error) {
 	// ENOTTY means that the kernel lacks this ioctl. A namespace of another type still has a
 	// different inode from ours.
 	if errno != 0 && errno != syscall.ENOTTY {
-		return 0, fmt.Errorf("ask for the kind of namespace: %w", errno)
+		return 0, fmt.Errorf("get namespace type: %w", errno)
 	}
 	if errno == 0 && kind != syscall.CLONE_NEWNET {
 		return netnsNone, nil

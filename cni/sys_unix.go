@@ -27,7 +27,7 @@ func guardStdout() (*os.File, error) {
 
 	if err := dup2(syscall.Stderr, syscall.Stdout); err != nil {
 		_ = syscall.Close(fd)
-		return nil, fmt.Errorf("lead standard output to standard error: %w", err)
+		return nil, fmt.Errorf("redirect standard output to standard error: %w", err)
 	}
 	return os.NewFile(uintptr(fd), "stdout"), nil
 }

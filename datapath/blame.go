@@ -50,7 +50,7 @@ func (p *Plan) Blame(err error) *HookError {
 		if culprit != nil {
 			blamed := &HookError{
 				Entrypoint: e.name, Reason: "is refused by the verifier (" + log[len(log)-1] + ")",
-				Fix: "correct its code, or leave it out",
+				Fix: "correct its code, or remove it",
 			}
 			if culprit.hook != nil {
 				blamed.Owner, blamed.Hook = culprit.hook.Owner, culprit.hook.Name

@@ -25,9 +25,9 @@ func checkListed(spec *ebpf.CollectionSpec, option, names string, types ...ebpf.
 	for name := range strings.FieldsSeq(names) {
 		switch program := spec.Programs[name]; {
 		case program == nil:
-			return fmt.Errorf("the collection has no program %q, which is in %s: name %s", name, option, oneOf(spec))
+			return fmt.Errorf("the collection has no program %q, which is in %s: use %s", name, option, oneOf(spec))
 		case len(types) > 0 && !slices.Contains(types, program.Type):
-			return fmt.Errorf("program %q is of type %s, and %s is for the types %v: leave it out there",
+			return fmt.Errorf("program %q is of type %s, and %s is for the types %v: remove it from that option",
 				name, program.Type, option, types)
 		}
 	}
@@ -42,7 +42,7 @@ func checkHook(spec *ebpf.CollectionSpec, h *Hook) error {
 		return &refusal{"lacks an owner or a name", "set Owner and Name"}
 	case strings.Contains(h.Owner, "/"):
 		return &refusal{
-			"has an owner with a slash, which separates owner and name in constraints", "name the owner without one",
+			"has an owner with a slash, which separates owner and name in constraints", "remove the slash from Owner",
 		}
 	case program == nil:
 		return &refusal{"is for an entrypoint that the collection does not have", "set Entrypoint to " + oneOf(spec)}
@@ -56,22 +56,25 @@ func checkHook(spec *ebpf.CollectionSpec, h *Hook) error {
 		}
 	case h.Collection == nil && (h.Composition == Pasted || h.Composition == Called):
 		return &refusal{
-			"is to be " + h.Composition.String() + ", but brings no collection", "set Collection, or ask for a Slot",
+			"has the composition " + h.Composition.String() + ", but no collection",
+			"set Collection, or set Composition to Slot",
 		}
 	case h.Kind == Observer && len(h.Proceed) > 0:
 		return &refusal{
-			"is an observer, whose verdict is ignored, and has a Proceed", "leave Proceed out, or make it a Post hook",
+			"sets Proceed, but is an observer, whose verdict is ignored", "remove Proceed, or make it a Post hook",
 		}
 	case h.Kind != Post && h.AfterTermination:
 		return &refusal{
-			"has AfterTermination, which is for post hooks", "leave it out: pre hooks never run then, observers always do",
+			"sets AfterTermination, which is only for post hooks",
+			"remove it: after a termination, pre hooks never run and observers always do",
 		}
 	}
 
 	for _, name := range h.SharedMaps {
 		if h.Collection == nil || h.Collection.Maps[name] == nil {
 			return &refusal{
-				fmt.Sprintf("shares the map %q, which its collection does not have", name), "declare it there as the original does",
+				fmt.Sprintf("shares the map %q, which its collection does not have", name),
+				"declare it in the hook's collection as the original collection does",
 			}
 		}
 	}
@@ -126,9 +129,9 @@ func (e *entrypoint) checkCode(h *plannedHook) error {
 		}
 	case program.Ifindex != 0 && program.Ifindex != e.program.Ifindex:
 		return &refusal{
-			fmt.Sprintf("has a program for interface %d alone, and the entrypoint is for interface %d",
+			fmt.Sprintf("has a program bound to interface %d, but the entrypoint is for interface %d",
 				program.Ifindex, e.program.Ifindex),
-			"leave Ifindex out",
+			"unset Ifindex",
 		}
 	}
 	return e.checkProto(h.Kind, program)
@@ -144,11 +147,11 @@ func (e *entrypoint) checkProto(kind Kind, program *ebpf.ProgramSpec) error {
 	}
 
 	if have := len(params); have > want {
-		fix := "declare no more"
+		fix := "remove the extra arguments"
 		if kind == Pre {
 			fix += ", or make it a Post hook or an Observer"
 		}
-		return &refusal{fmt.Sprintf("takes %d arguments, and %s hooks get %d", have, kind, want), fix}
+		return &refusal{fmt.Sprintf("takes %d arguments, but %s hooks get %d", have, kind, want), fix}
 	}
 
 	if context := contextOf(params[0]); context != "" && context != e.typ.context && program.Type == ebpf.Extension {

@@ -97,16 +97,16 @@ func (h *plannedHook) propose(limit int) error {
 		h.composition, h.why = Slot, "another process fills it"
 		h.fixed = true
 	case h.Composition == Pasted && h.fragment.unpastable != "":
-		return &refusal{"cannot be pasted: " + h.fragment.unpastable, "leave the composition to the plan, or ask for Called"}
+		return &refusal{"cannot be inlined (Pasted): " + h.fragment.unpastable, "set Composition to Auto or Called"}
 	case h.Composition != Auto:
-		h.why = "as asked"
+		h.why = "as requested"
 	case h.fragment.unpastable != "":
 		h.composition, h.why = Called, h.fragment.unpastable
 	case h.fragment.vague:
 		h.composition, h.why = Called, vagueStack
 	case h.fragment.entrySize > limit:
 		h.composition, h.large = Called, true
-		h.why = fmt.Sprintf("%d instructions are more than the %d that are pasted", h.fragment.entrySize, limit)
+		h.why = fmt.Sprintf("%d instructions exceed the inlining limit of %d", h.fragment.entrySize, limit)
 	default:
 		h.composition, h.why = Pasted, smallEnough(h.fragment.entrySize, limit)
 	}
@@ -128,17 +128,17 @@ func (e *entrypoint) proposeOriginal(o Options) {
 		original.composition, original.fixed = Pasted, true
 	case o.CallOriginal:
 		original.composition, original.fixed = Called, true
-		original.why = "as asked"
+		original.why = "as requested"
 	case onlyPre && !original.fragment.unwritten:
 		original.composition, original.follows = Pasted, true
-		original.why = "the last to run: post hooks and observers are absent"
+		original.why = "runs last: there are no post hooks or observers"
 	case original.fragment.unpastable != "":
 		original.composition, original.why = Called, original.fragment.unpastable
 	case original.fragment.vague:
 		original.composition, original.why = Called, vagueStack
 	case original.fragment.entrySize > maxPasted/2:
 		original.composition, original.large = Called, true
-		original.why = fmt.Sprintf("%d instructions are too many to paste", original.fragment.entrySize)
+		original.why = fmt.Sprintf("%d instructions are too many to inline", original.fragment.entrySize)
 	default:
 		original.composition, original.why = Pasted, smallEnough(original.fragment.entrySize, maxPasted/2)
 	}
@@ -156,7 +156,7 @@ func (e *entrypoint) limitSize() {
 	for i := len(e.hooks) - 1; i >= 0 && total > maxPastedTotal; i-- {
 		if h := e.hooks[i]; h.composition == Pasted && !h.fixed {
 			total -= h.fragment.entrySize
-			h.composition, h.why = Called, "there is too much to paste"
+			h.composition, h.why = Called, "there is too much code to inline"
 		}
 	}
 }
@@ -164,7 +164,7 @@ func (e *entrypoint) limitSize() {
 // limitFunctions checks the number of functions, including main.
 func (e *entrypoint) limitFunctions() error {
 	return e.checkLimit("functions", maxFunctions, 1,
-		"inline functions, or have fewer hooks that are called or slots", func(p *part) int {
+		"inline functions, or use fewer Called and Slot hooks", func(p *part) int {
 			switch p.composition {
 			case Slot:
 				return 1
@@ -191,7 +191,7 @@ func (e *entrypoint) limitMaps() error {
 
 	seen := map[any]bool{}
 	return e.checkLimit("maps", maxMaps, own,
-		"have hooks share maps (one *CollectionSpec for several), or have fewer hooks", func(p *part) int {
+		"share maps between hooks by using one *CollectionSpec, or use fewer hooks", func(p *part) int {
 			before := len(seen)
 			if p.fragment != nil {
 				p.fragment.collectMaps(seen)
@@ -217,9 +217,9 @@ func (e *entrypoint) checkLimit(what string, limit, own int, fix string, brings 
 	case total <= limit:
 		return nil
 	case largest == 1:
-		return e.error(&refusal{fmt.Sprintf("would have %d %s, of which the kernel takes %d", total, what, limit), fix})
+		return e.error(&refusal{fmt.Sprintf("would have %d %s, but the kernel allows %d", total, what, limit), fix})
 	default:
-		reason := fmt.Sprintf("brings %d of %d %s, of which the kernel takes %d", largest, total, what, limit)
+		reason := fmt.Sprintf("contributes %d of %d %s, but the kernel allows %d", largest, total, what, limit)
 		return e.partError(culprit, reason, fix)
 	}
 }
@@ -266,5 +266,5 @@ func (e *entrypoint) liveRegisters(kind Kind) []asm.Register {
 func (f *fragment) leavesFree(registers int) bool { return registers <= 4-f.savedRegisters }
 
 func smallEnough(size, limit int) string {
-	return fmt.Sprintf("small enough to paste (%d of %d instructions)", size, limit)
+	return fmt.Sprintf("small enough to inline (%d of %d instructions)", size, limit)
 }

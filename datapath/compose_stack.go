@@ -19,7 +19,7 @@ func (e *entrypoint) limitStack(small bool) error {
 
 		if tight.large && tight.composition == Called {
 			tight.composition, tight.fixed = Pasted, true
-			tight.why = "as a function it would be too deep"
+			tight.why = "calling it would exceed the call depth limit"
 			continue
 		}
 
@@ -29,7 +29,8 @@ func (e *entrypoint) limitStack(small bool) error {
 			return err
 		}
 		largest.composition, largest.follows = Called, false
-		largest.why = fmt.Sprintf("its %d bytes of stack would lie above the stack of other code", largest.fragment.frame)
+		largest.why = fmt.Sprintf("inlining would add its %d bytes of stack to the stack depth of other code",
+			largest.fragment.frame)
 	}
 }
 
@@ -98,12 +99,12 @@ func (e *entrypoint) findOverflow(m measure) (*part, error) {
 		case bytes > maxStack:
 			return p, e.stackError(p, above, bytes, m)
 		case frames+callers > maxDepth:
-			return p, e.partError(p, fmt.Sprintf("makes %d functions active at once, of which the kernel takes %d",
-				frames+callers, maxDepth), "inline functions of it")
+			return p, e.partError(p, fmt.Sprintf("has a call depth of %d, but the kernel allows %d",
+				frames+callers, maxDepth), "inline some of its functions")
 		case room >= 0 && above > room:
 			return p, e.partError(p,
-				fmt.Sprintf("makes tail calls, and %d bytes of stack would lie above it, of which %d are allowed", above, room),
-				"have the pasted code called instead")
+				fmt.Sprintf("makes tail calls while its callers use %d bytes of stack, but the kernel allows %d", above, room),
+				"set the Composition of the inlined code to Called")
 		}
 	}
 	return nil, nil
@@ -117,22 +118,22 @@ func (e *entrypoint) stackError(p *part, above, bytes int, m measure) error {
 		own = m.main(&p.fragment.facts)
 	}
 	if above > 0 {
-		beside = "with the frames above it "
+		beside = "with its callers' frames "
 	}
 
 	if q := e.largestPasted(func(q *part) bool { return q != p }); q != nil &&
 		m.frame(&q.fragment.facts, 0) > bytes-above {
 		p = q
-		own, beside = m.main(&q.fragment.facts), "with the frames below it "
+		own, beside = m.main(&q.fragment.facts), "with its callees' frames "
 	}
 
-	steps := "in steps of 32, as before Linux 6.9"
+	steps := "rounded up to multiples of 32, as before Linux 6.9"
 	if m.small {
-		steps = "in steps of 16"
+		steps = "rounded up to multiples of 16"
 	}
 	return e.partError(p, fmt.Sprintf("uses %d bytes of stack, which %scount as %d of %d (%s)",
 		own, beside, bytes, maxStack, steps),
-		fmt.Sprintf("use %d less, or keep the data in a map", bytes-maxStack))
+		fmt.Sprintf("use %d fewer bytes, or keep the data in a map", bytes-maxStack))
 }
 
 // adviseFeatures adds advice to an error of limitStack if the program would fit on a newer kernel. It composes the
@@ -145,7 +146,7 @@ func (e *entrypoint) adviseFeatures(err error, o Options) error {
 
 	o.Features.SmallFrames = true
 	if e.compose(o) == nil {
-		refused.Fix += "; or, if the kernel is 6.9 or newer, set Options.Features by KernelFeatures"
+		refused.Fix += "; or, if the kernel is 6.9 or newer, set Options.Features from KernelFeatures"
 	}
 	return err
 }

@@ -73,7 +73,7 @@ func TestChoiceOfComposition(t *testing.T) {
 		{
 			"a large original", code(long(5000)...), []datapath.Hook{hook(post, "b", code())}, small, "original=called b=pasted",
 		},
-		{"as asked", code(), []datapath.Hook{
+		{"as requested", code(), []datapath.Hook{
 			forced(hook(pre, "a", code(long(600)...)), datapath.Pasted), forced(hook(post, "b", code()), datapath.Called),
 		}, datapath.Options{CallOriginal: true}, "a=pasted original=called b=called"},
 		{
@@ -160,7 +160,7 @@ func TestTooManyFunctions(t *testing.T) {
 	hooks[254].Composition = datapath.Called
 	_, err = datapath.NewPlan(program(ebpf.XDP, 0, 2), hooks, datapath.Options{})
 	require.ErrorContains(t, err,
-		`hook "acme/last" at entrypoint "entry": brings 2 of 257 functions, of which the kernel takes 256: inline functions`)
+		`hook "acme/last" at entrypoint "entry": contributes 2 of 257 functions, but the kernel allows 256: inline functions`)
 
 	for i := range hooks { // each hook brings one function, so the error names the entrypoint
 		hooks[i] = hook(datapath.Pre, hooks[i].Name, nil)
@@ -169,7 +169,8 @@ func TestTooManyFunctions(t *testing.T) {
 	mustPlan(t, program(ebpf.XDP, 0, 2), hooks, slots)
 	_, err = datapath.NewPlan(program(ebpf.XDP, 0, 2), append(hooks, hook(datapath.Post, "a", nil)), slots)
 	require.ErrorContains(t, err,
-		`entrypoint "entry": would have 257 functions, of which the kernel takes 256: inline functions, or have fewer hooks that are called or slots`)
+		`entrypoint "entry": would have 257 functions, but the kernel allows 256: inline functions, `+
+			"or use fewer Called and Slot hooks")
 }
 
 // withMaps returns a program that uses its own arrays.
@@ -197,17 +198,17 @@ func TestTooManyMaps(t *testing.T) {
 	require.NoError(t, plan(32, datapath.Options{}), "30, 2 that are shared, and 32")
 	require.NoError(t, plan(31, datapath.Options{Counters: true}), "and the counters'")
 	require.ErrorContains(t, plan(33, datapath.Options{}),
-		`entrypoint "entry": brings 33 of 65 maps, of which the kernel takes 64: have hooks share maps`)
+		`entrypoint "entry": contributes 33 of 65 maps, but the kernel allows 64: share maps`)
 	require.ErrorContains(t, plan(32, datapath.Options{Counters: true}), "65 maps")
 	hooks = append(hooks, hook(datapath.Pre, "d", withMaps(35)))
-	require.ErrorContains(t, plan(0, datapath.Options{}), `hook "acme/d" at entrypoint "entry": brings 35 of 67 maps`)
+	require.ErrorContains(t, plan(0, datapath.Options{}), `hook "acme/d" at entrypoint "entry": contributes 35 of 67 maps`)
 
 	hooks = nil
 	for i := range 65 {
 		hooks = append(hooks, hook(datapath.Pre, fmt.Sprint(i), withMaps(1)))
 	}
 	require.ErrorContains(t, plan(0, datapath.Options{}),
-		`entrypoint "entry": would have 65 maps, of which the kernel takes 64`)
+		`entrypoint "entry": would have 65 maps, but the kernel allows 64`)
 }
 
 // Loaded maps count too, each once.
@@ -253,9 +254,9 @@ func TestDepthOfCalls(t *testing.T) {
 	require.NoError(t, plan(8, datapath.Pasted))
 	require.NoError(t, plan(7, datapath.Called))
 	require.ErrorContains(t, plan(9, datapath.Pasted),
-		`hook "acme/a" at entrypoint "entry": makes 9 functions active at once, of which the kernel takes 8`)
+		`hook "acme/a" at entrypoint "entry": has a call depth of 9, but the kernel allows 8`)
 	require.ErrorContains(t, plan(8, datapath.Called),
-		"makes 9 functions active at once, of which the kernel takes 8: inline functions of it")
+		"call depth of 9, but the kernel allows 8: inline")
 }
 
 // Only programs that can be interrupted on their processor count atomically.
@@ -350,7 +351,7 @@ func TestDeviceBoundPrograms(t *testing.T) {
 			require.NoError(t, err, "%v", tc)
 			assert.Equal(t, tc.entry, plan.Build().Programs["entry"].Ifindex)
 		} else {
-			require.ErrorContains(t, err, "leave Ifindex out", "%v", tc)
+			require.ErrorContains(t, err, "unset Ifindex", "%v", tc)
 		}
 	}
 }
@@ -362,7 +363,7 @@ func TestSlotsOfAProgramInAnArray(t *testing.T) {
 		datapath.Options{Features: datapath.Features{Freplace: true}})
 	require.ErrorContains(t, err,
 		`hook "acme/a" at entrypoint "entry": is a slot of a program that the map "progs" holds for tail calls`)
-	require.ErrorContains(t, err, "bring the hook's collection")
+	require.ErrorContains(t, err, "set Hook.Collection")
 	forced := hook(datapath.Pre, "a", program(ebpf.XDP, 0, -1))
 	forced.Composition = datapath.Slot
 	_, err = datapath.NewPlan(spec, []datapath.Hook{forced}, datapath.Options{Features: datapath.Features{Freplace: true}})
@@ -375,12 +376,12 @@ func TestSlotsOfAProgramForAnArray(t *testing.T) {
 	o := datapath.Options{Features: datapath.Features{Freplace: true}, TailCalled: "entry"}
 	_, err := datapath.NewPlan(program(ebpf.XDP, 0, 2), []datapath.Hook{hook(datapath.Pre, "a", nil)}, o)
 	assert.ErrorContains(t, err,
-		"the kernel replaces no functions of programs in a PROG_ARRAY: bring the hook's collection")
+		"PROG_ARRAY: set Hook.Collection")
 	mustPlan(t, program(ebpf.XDP, 0, 2),
 		[]datapath.Hook{hook(datapath.Pre, "a", program(ebpf.XDP, 0, -1))}, o)
 	o.TailCalled = "gone"
 	_, err = datapath.NewPlan(program(ebpf.XDP, 0, 2), nil, o)
-	assert.ErrorContains(t, err, `no program "gone", which is in TailCalled: name entry`)
+	assert.ErrorContains(t, err, `no program "gone", which is in TailCalled: use entry`)
 }
 
 // Other libraries can read a built program like a program from an object file: its jumps have distances, and only

@@ -182,7 +182,8 @@ func (m *mainCode) resolveLabels() {
 		distance := offsets[m.labels[ins.Reference()]] - offsets[i+1]
 		if distance > math.MaxInt16 {
 			m.emitFragment(nil,
-				&refusal{fmt.Sprintf("jumps over %d instructions, more than a jump can", distance), "have large hooks called"})
+				&refusal{fmt.Sprintf("jumps over %d instructions, which exceeds the maximum jump offset", distance),
+					"set the Composition of large hooks to Called"})
 		}
 		*ins = ins.WithReference("")
 		ins.Offset = int16(distance)

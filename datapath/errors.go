@@ -45,7 +45,7 @@ func (e *CycleError) Error() string {
 		itself = itself && c.ofItself()
 	}
 
-	what, drop := "cannot come before one another", "drop at least one of"
+	what, drop := "have cyclic ordering constraints", "drop at least one of"
 	switch {
 	case itself:
 		what, drop = "is constrained to run "+strings.Join(sides, " and ")+" itself", "drop"

@@ -29,7 +29,7 @@ func TestErrorsNameTheWayOut(t *testing.T) {
 		reason, fix string
 	}{
 		{"no name", nil, with(func(h *datapath.Hook) { h.Name = "" }), ext, "lacks an owner or a name", "set Owner and Name"},
-		{"slash", nil, with(func(h *datapath.Hook) { h.Owner = "a/b" }), ext, "owner with a slash", "without one"},
+		{"slash", nil, with(func(h *datapath.Hook) { h.Owner = "a/b" }), ext, "owner with a slash", "Owner"},
 		{
 			"no entrypoint", nil, with(func(h *datapath.Hook) { h.Entrypoint = "x" }), ext,
 			"that the collection does not have", "set Entrypoint to entry",
@@ -46,7 +46,7 @@ func TestErrorsNameTheWayOut(t *testing.T) {
 		},
 		{
 			"no code to paste", nil, with(func(h *datapath.Hook) { h.Collection, h.Composition = nil, datapath.Pasted }), ext,
-			"brings no collection", "ask for a Slot",
+			"no collection", "Slot",
 		},
 		{
 			"observer with a mask", nil, with(func(h *datapath.Hook) { h.Kind, h.Proceed = datapath.Observer, []int32{1} }), ext,
@@ -54,7 +54,7 @@ func TestErrorsNameTheWayOut(t *testing.T) {
 		},
 		{
 			"pre hook after the end", nil, with(func(h *datapath.Hook) { h.AfterTermination = true }), ext,
-			"AfterTermination, which is for post hooks", "leave it out",
+			"AfterTermination", "remove it",
 		},
 		{"no program", nil, with(func(h *datapath.Hook) { h.Program = "x" }), ext, `without the program "x"`, "entry"},
 		{
@@ -70,19 +70,19 @@ func TestErrorsNameTheWayOut(t *testing.T) {
 		}), ext, "attach type XDPDevMap, and the entrypoint is for None", "entrypoint's attach type"},
 		{
 			"post hook's code as a pre hook", nil, with(func(h *datapath.Hook) { describe(h, "xdp_md", "unsigned int") }), ext,
-			"takes 2 arguments, and pre hooks get 1", "or make it a Post hook",
+			"takes 2 arguments, but pre hooks get 1", "or make it a Post hook",
 		},
 		{"too many arguments", nil, with(func(h *datapath.Hook) {
 			h.Kind = datapath.Post
 			describe(h, "xdp_md", "int", "int")
-		}), ext, "takes 3 arguments, and post hooks get 2", "declare no more"},
+		}), ext, "takes 3 arguments, but post hooks get 2", "extra arguments"},
 		{
 			"context of an Extension", nil, with(func(h *datapath.Hook) { describe(h, "__sk_buff") }), ext,
 			"takes a __sk_buff, and the entrypoint's context is a xdp_md", "for the entrypoint's type",
 		},
 		{
 			"interface of the hook", nil, with(func(h *datapath.Hook) { h.Collection.Programs["entry"].Ifindex = 7 }), ext,
-			"for interface 7 alone, and the entrypoint is for interface 0", "leave Ifindex out",
+			"interface 7, but the entrypoint is for interface 0", "unset Ifindex",
 		},
 		{
 			"type of the entrypoint", program(ebpf.Kprobe, 0, 0), with(func(*datapath.Hook) {}), ext,
@@ -100,49 +100,52 @@ func TestErrorsNameTheWayOut(t *testing.T) {
 		},
 		{
 			"no extensions", nil, with(func(h *datapath.Hook) { h.Collection = nil }), datapath.Options{},
-			"no program extensions", "set Features.Freplace if it has, or bring the hook's collection",
+			"freplace", "set Features.Freplace if it does, or set Hook.Collection",
 		},
 		{
 			"no extensions for a forced slot", nil, with(func(h *datapath.Hook) { h.Composition = datapath.Slot }),
-			datapath.Options{}, "no program extensions", "set Features.Freplace if it has, or leave Composition at Auto",
+			datapath.Options{}, "freplace", "set Features.Freplace if it does, or leave Composition at Auto",
 		},
 		{
 			"a verdict that no extension returns", program(ebpf.CGroupSKB, ebpf.AttachCGroupInetIngress, 1),
 			with(func(h *datapath.Hook) { h.Collection, h.Proceed = nil, []int32{-1} }), ext,
-			"proceeds with PROCEED(-1), which no program extension", "take it from Proceed",
+			"PROCEED(-1) in Proceed", "from Proceed",
 		},
 		{
 			"much stack in a function, before 6.9", nil,
 			with(func(h *datapath.Hook) { h.Composition, h.Collection = datapath.Called, program(xdp, 0, -1, using(496)) }), ext,
-			"uses 496 bytes of stack, which with the frames above it count as 544 of 512 (in steps of 32, as before Linux 6.9)",
-			"use 32 less, or keep the data in a map; or, if the kernel is 6.9 or newer, set Options.Features by KernelFeatures",
+			"uses 496 bytes of stack, which with its callers' frames count as 544 of 512 (rounded up to multiples of 32, " +
+				"as before Linux 6.9)",
+			"use 32 fewer bytes, or keep the data in a map; or, if the kernel is 6.9 or newer, " +
+				"set Options.Features from KernelFeatures",
 		},
 		{
 			"much stack above a function, before 6.9", nil,
 			with(func(h *datapath.Hook) { h.Composition, h.Collection = datapath.Pasted, program(xdp, 0, -1, using(496)) }),
 			datapath.Options{CallOriginal: true},
-			"uses 496 bytes of stack, which with the frames below it count as 544 of 512 (in steps of 32, as before Linux 6.9)",
-			"by KernelFeatures",
+			"uses 496 bytes of stack, which with its callees' frames count as 544 of 512 (rounded up to multiples of 32, " +
+				"as before Linux 6.9)",
+			"from KernelFeatures",
 		},
 		{
 			"an empty slot that cannot deny", nil, with(func(h *datapath.Hook) { h.Collection, h.Proceed = nil, []int32{1} }),
-			ext, "proceeds with XDP_DROP(1), which a slot returns", "SlotsFailOpen",
+			ext, "XDP_DROP(1) in Proceed", "SlotsFailOpen",
 		},
 		{"pasted tail call", nil, with(func(h *datapath.Hook) {
 			h.Collection, h.Composition = tailCall(xdp, 0, -1), datapath.Pasted
-		}), ext, "cannot be pasted", "ask for Called"},
+		}), ext, "Pasted", "Called"},
 		{
 			"pasted frame above a tail call", tailCall(xdp, 0, 2),
 			with(func(h *datapath.Hook) {
 				h.Kind, h.Composition, h.Collection = datapath.Post, datapath.Pasted, program(xdp, 0, -1, using(300))
-			}), ext, "bytes of stack would lie above", "called instead",
+			}), ext, "its callers use", "Called",
 		},
 		{
 			"pasted frame above a tail call, before 6.9", tailCall(xdp, 0, 2),
 			with(func(h *datapath.Hook) {
 				h.Kind, h.Composition, h.Collection = datapath.Post, datapath.Pasted, program(xdp, 0, -1, using(240))
-			}), ext, "256 bytes of stack would lie above",
-			"called instead; or, if the kernel is 6.9 or newer, set Options.Features by KernelFeatures",
+			}), ext, "256 bytes of stack",
+			"Called; or, if the kernel is 6.9 or newer, set Options.Features from KernelFeatures",
 		},
 	} {
 		t.Run(tc.name, func(t *testing.T) {
@@ -176,19 +179,26 @@ func TestTooMuchStack(t *testing.T) {
 	}{
 		{
 			[]datapath.Hook{forced("a", datapath.Pasted, 16), forced("b", datapath.Called, 512)}, false,
-			`hook "acme/b" at entrypoint "entry": uses 512 bytes of stack, which with the frames above it count as 544 of 512 (in steps of 32, as before Linux 6.9): use 32 less, or keep the data in a map`,
+			`hook "acme/b" at entrypoint "entry": uses 512 bytes of stack, ` +
+				"which with its callers' frames count as 544 of 512 (rounded up to multiples of 32, as before Linux 6.9): " +
+				"use 32 fewer bytes, or keep the data in a map",
 		},
 		{
 			[]datapath.Hook{forced("a", datapath.Pasted, 16), forced("b", datapath.Called, 512)}, true,
-			`hook "acme/b" at entrypoint "entry": uses 512 bytes of stack, which with the frames above it count as 528 of 512 (in steps of 16): use 16 less, or keep the data in a map`,
+			`hook "acme/b" at entrypoint "entry": uses 512 bytes of stack, ` +
+				"which with its callers' frames count as 528 of 512 (rounded up to multiples of 16): use 16 fewer bytes, " +
+				"or keep the data in a map",
 		},
 		{
 			[]datapath.Hook{forced("a", datapath.Called, 40), forced("b", datapath.Pasted, 480)}, true,
-			`hook "acme/b" at entrypoint "entry": uses 480 bytes of stack, which with the frames below it count as 528 of 512 (in steps of 16): use 16 less, or keep the data in a map`,
+			`hook "acme/b" at entrypoint "entry": uses 480 bytes of stack, ` +
+				"which with its callees' frames count as 528 of 512 (rounded up to multiples of 16): use 16 fewer bytes, " +
+				"or keep the data in a map",
 		},
 		{
 			[]datapath.Hook{forced("a", datapath.Pasted, 520)}, true,
-			`hook "acme/a" at entrypoint "entry": uses 520 bytes of stack, which count as 528 of 512 (in steps of 16): use 16 less, or keep the data in a map`,
+			`hook "acme/a" at entrypoint "entry": uses 520 bytes of stack, ` +
+				"which count as 528 of 512 (rounded up to multiples of 16): use 16 fewer bytes, or keep the data in a map",
 		},
 	} {
 		_, err := datapath.NewPlan(program(ebpf.XDP, 0, 2), tc.hooks,
@@ -199,7 +209,7 @@ func TestTooMuchStack(t *testing.T) {
 	require.NoError(t, err)
 	hooks := []datapath.Hook{forced("a", datapath.Called, 496)}
 	_, err = datapath.NewPlan(program(ebpf.XDP, 0, 2), hooks, datapath.Options{})
-	require.ErrorContains(t, err, "if the kernel is 6.9 or newer, set Options.Features by KernelFeatures")
+	require.ErrorContains(t, err, "if the kernel is 6.9 or newer, set Options.Features from KernelFeatures")
 	_, err = datapath.NewPlan(program(ebpf.XDP, 0, 2), hooks, datapath.Options{Features: features})
 	require.NoError(t, err, "the fix")
 }

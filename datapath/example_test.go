@@ -33,10 +33,10 @@ func Example() {
 	fmt.Print(plan)
 	// Output:
 	// xdp (XDP)
-	//   pre       zeta/count   pasted  small enough to paste (2 of 512 instructions)   PROCEED(-1) goes on, others end the run
-	//   pre       acme/filter  pasted  small enough to paste (2 of 512 instructions)   PROCEED(-1) goes on, others end the run
-	//   original  xdp          pasted  small enough to paste (2 of 4096 instructions)
-	//   observer  zeta/trace   pasted  small enough to paste (2 of 512 instructions)   runs always; its verdict is ignored
+	//   pre       zeta/count   pasted  small enough to inline (2 of 512 instructions)   PROCEED(-1) continues, others end the run
+	//   pre       acme/filter  pasted  small enough to inline (2 of 512 instructions)   PROCEED(-1) continues, others end the run
+	//   original  xdp          pasted  small enough to inline (2 of 4096 instructions)
+	//   observer  zeta/trace   pasted  small enough to inline (2 of 512 instructions)   runs always; its verdict is ignored
 }
 
 // The error lists only the hooks that contradict each other.
@@ -76,12 +76,12 @@ func ExampleExitHandler() {
 	// Output:
 	// [{Entrypoint:to_pod Program:dp_exit_to_pod Map:dp_exit_to_pod__verdicts}]
 	// to_pod (TC)
-	//   original  to_pod  pasted  small enough to paste (2 of 4096 instructions)
+	//   original  to_pod  pasted  small enough to inline (2 of 4096 instructions)
 	//   stack: 16 bytes
 	//   stores its verdict in dp_exit_to_pod__verdicts and returns TC_ACT_UNSPEC(-1)
 	//
 	// dp_exit_to_pod (TC)
-	//   observer  acme/trace  pasted  small enough to paste (2 of 512 instructions)  runs always; its verdict is ignored
+	//   observer  acme/trace  pasted  small enough to inline (2 of 512 instructions)  runs always; its verdict is ignored
 	//   stack: 8 bytes
 	//   exit handler: begins with the verdict of to_pod
 }

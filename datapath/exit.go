@@ -72,7 +72,7 @@ func (e *entrypoint) exitSpec() *ebpf.MapSpec {
 // addExitHandler moves the post hooks and observers of an entrypoint to a second program.
 func (p *Plan) addExitHandler(e *entrypoint, o Options) error {
 	if p.linked.Programs[e.exitProgram()] != nil {
-		return fmt.Errorf("the collection has a program %q: rename it, or leave Options.ExitHandlers out", e.exitProgram())
+		return fmt.Errorf("the collection has a program %q: rename it, or unset Options.ExitHandlers", e.exitProgram())
 	}
 
 	e.role = storesVerdict
@@ -110,7 +110,7 @@ func (p *Plan) checkCallers(spec *ebpf.CollectionSpec) error {
 			if needsVerdict && e.name != handler.Entrypoint && tailCalls(spec, e.name, handler.Entrypoint) {
 				errs = append(errs, e.error(&refusal{
 					fmt.Sprintf("needs the verdict of its tail call of %q, which goes to an exit handler", handler.Entrypoint),
-					fmt.Sprintf("take %q from ExitHandlers, or give the caller only pre hooks", handler.Entrypoint),
+					fmt.Sprintf("remove %q from ExitHandlers, or give the caller only pre hooks", handler.Entrypoint),
 				}))
 			}
 		}

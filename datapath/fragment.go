@@ -246,8 +246,8 @@ func (b *body) finish() (asm.Instructions, error) {
 		}
 		if distance < math.MinInt16 || distance > math.MaxInt16 {
 			return nil, &refusal{
-				fmt.Sprintf("jumps over %d instructions, more than a jump can", distance),
-				"call functions of it instead of inlining them",
+				fmt.Sprintf("jumps over %d instructions, which exceeds the maximum jump offset", distance),
+				"call its functions instead of inlining them",
 			}
 		}
 		ins.Offset = int16(distance)

@@ -27,7 +27,7 @@ type function struct {
 // splitFunctions splits a program into its functions, with the main function first.
 func splitFunctions(program asm.Instructions) ([]*function, error) {
 	if len(program) == 0 {
-		return nil, &refusal{"has no instructions", "name a program that was compiled or assembled"}
+		return nil, &refusal{"has no instructions", "use a program that was compiled or assembled"}
 	}
 	l, err := newLayout(program)
 	if err != nil {
@@ -113,7 +113,7 @@ func (l *layout) callee(i int) (int, error) {
 		return start, nil
 	}
 	return 0, &refusal{
-		fmt.Sprintf("calls something outside of its instructions at instruction %d", i), "correct the call's distance",
+		fmt.Sprintf("calls something outside of its instructions at instruction %d", i), "correct the call's offset",
 	}
 }
 
@@ -129,7 +129,7 @@ func (l *layout) function(start, end int) (*function, error) {
 		f.targets[i], f.calls[i] = -1, -1
 		if slices.ContainsFunc(registers(&f.code[i]), func(r asm.Register) bool { return r > asm.RFP }) {
 			return nil, &refusal{
-				fmt.Sprintf("uses a register after r10 at instruction %d", start+i),
+				fmt.Sprintf("uses a register above r10 at instruction %d", start+i),
 				"such a register does not exist: correct the instruction",
 			}
 		}
@@ -154,7 +154,7 @@ func (l *layout) function(start, end int) (*function, error) {
 
 	if !endsFlow(&f.code[len(f.code)-1]) {
 		return nil, &refusal{
-			fmt.Sprintf("runs over the end of the function %q", f.name), "end each function with an exit or a jump back",
+			fmt.Sprintf("runs past the end of the function %q", f.name), "end each function with an exit or a jump back",
 		}
 	}
 	return f, nil

@@ -62,7 +62,7 @@ func TestSplitRefuses(t *testing.T) {
 	exit := asm.Return()
 	table := asm.Instruction{OpCode: asm.OpCode(asm.JumpClass) | asm.OpCode(asm.RegSource)}
 	for reason, code := range map[string]asm.Instructions{
-		"uses a register after r10 at instruction 1": {asm.Mov.Imm(asm.R0, 0), asm.Mov.Imm(11, 0), exit},
+		"uses a register above r10 at instruction 1": {asm.Mov.Imm(asm.R0, 0), asm.Mov.Imm(11, 0), exit},
 		"has no instructions":                        {},
 		`has the symbol "twice" twice`: {
 			asm.Mov.Imm(asm.R0, 0).WithSymbol("twice"), exit.WithSymbol("twice"),
@@ -78,14 +78,14 @@ func TestSplitRefuses(t *testing.T) {
 			{OpCode: asm.Ja.Op(asm.ImmSource), Offset: 1}, asm.LoadImm(asm.R0, 1<<40, asm.DWord), exit,
 		},
 		"jumps through a table at instruction 0":   {table, exit},
-		`runs over the end of the function "main"`: {asm.Call.Label("sub").WithSymbol("main"), exit.WithSymbol("sub")},
+		`runs past the end of the function "main"`: {asm.Call.Label("sub").WithSymbol("main"), exit.WithSymbol("sub")},
 		`calls itself through the function "main"`: {
 			asm.Call.Label("sub").WithSymbol("main"), exit, asm.Call.Label("main").WithSymbol("sub"), exit,
 		},
 		`calls itself through the function "a"`: {
 			exit, asm.Call.Label("b").WithSymbol("a"), exit, asm.Call.Label("a").WithSymbol("b"), exit,
 		},
-		"jumps over 40000 instructions, more than a jump can": longJump(),
+		"jumps over 40000 instructions": longJump(),
 	} {
 		_, err := newFragment(code, "")
 		if err == nil {

@@ -72,10 +72,10 @@ func inspectFunctions(functions []*function) (facts, error) {
 		f.unpastable = "a program that it tail-calls would end the whole run"
 	case f.packetLoads:
 		// The verifier in Linux 6.18 fails with EFAULT when it backtracks through such a function.
-		f.unpastable = "the verifier loses track of the results of functions with loads of the kind LD_ABS"
+		f.unpastable = "the verifier loses track of the results of functions with LD_ABS loads"
 	case f.dynptrs:
 		// See check_stack_range_initialized in the verifier.
-		f.unpastable = "its dynptrs would stay on the stack, where the verifier lets no helper write over them"
+		f.unpastable = "its dynptrs would stay on the stack, where the verifier does not let helpers overwrite them"
 	}
 
 	err := f.sortGraph()
@@ -144,9 +144,9 @@ func unpastable(fn *function, s stackUse) string {
 	for i := range fn.code {
 		switch ins := &fn.code[i]; {
 		case isPacketLoad(ins):
-			return "its loads of the kind LD_ABS would end the whole run when they fail"
+			return "its LD_ABS loads would end the whole run when they fail"
 		case ins.OpCode.JumpOp() == opMayGoto:
-			return "its may_goto would count against a budget that belongs to a function"
+			return "its may_goto would count against the enclosing function's loop budget"
 		case usesFrameAsValue(ins):
 			return "it uses the frame pointer other than to reach its stack"
 		}
@@ -156,7 +156,7 @@ func unpastable(fn *function, s stackUse) string {
 		return "it reads stack that it may not have written, where the verifier would find the pointers of other code"
 	}
 	if size := sizeOf(fn); size > maxPasted {
-		return fmt.Sprintf("its %d instructions are too many for jumps over them", size)
+		return fmt.Sprintf("its %d instructions exceed the maximum jump offset", size)
 	}
 	return ""
 }
@@ -179,7 +179,7 @@ func (f *facts) sortGraph() error {
 		}
 		if begun[n] {
 			return &refusal{
-				fmt.Sprintf("calls itself through the function %q", f.graph[n].name), "replace the recursion by a loop",
+				fmt.Sprintf("calls itself through the function %q", f.graph[n].name), "replace the recursion with a loop",
 			}
 		}
 

@@ -162,16 +162,16 @@ func TestFacts(t *testing.T) {
 
 func TestUnpastable(t *testing.T) {
 	for reason, code := range map[string]asm.Instructions{
-		"its loads of the kind LD_ABS would end the whole run when they fail": {
+		"its LD_ABS loads would end the whole run when they fail": {
 			asm.Mov.Reg(asm.R6, asm.R1), asm.LoadAbs(0, asm.Byte),
 		},
-		"its may_goto would count against a budget that belongs to a function": {{
+		"its may_goto would count against the enclosing function's loop budget": {{
 			OpCode: asm.OpCode(asm.JumpClass) | asm.OpCode(opMayGoto), Offset: 0,
 		}},
 		"it uses the frame pointer other than to reach its stack": {asm.JEq.Reg(asm.R1, asm.RFP, "end")},
-		"its 8193 instructions are too many for jumps over them":  make(asm.Instructions, 8193-2),
+		"its 8193 instructions exceed the maximum jump offset":    make(asm.Instructions, 8193-2),
 		"a program that it tail-calls would end the whole run":    {asm.FnTailCall.Call()},
-		"its dynptrs would stay on the stack, where the verifier lets no helper write over them": {
+		"its dynptrs would stay on the stack, where the verifier does not let helpers overwrite them": {
 			asm.FnDynptrFromMem.Call(),
 		},
 	} {
@@ -197,14 +197,14 @@ func kfunc(name string) asm.Instruction {
 
 // Facts of functions other than the main one count if the kernel checks them there.
 func TestUnpastableFunctionBelow(t *testing.T) {
-	const dynptrs = "its dynptrs would stay on the stack, where the verifier lets no helper write over them"
+	const dynptrs = "its dynptrs would stay on the stack, where the verifier does not let helpers overwrite them"
 	for _, c := range []struct {
 		ins    asm.Instruction
 		reason string
 	}{
 		{kfunc("bpf_dynptr_from_skb"), dynptrs},
 		{kfunc("bpf_dynptr_clone"), dynptrs},
-		{asm.LoadAbs(0, asm.Byte), "the verifier loses track of the results of functions with loads of the kind LD_ABS"},
+		{asm.LoadAbs(0, asm.Byte), "the verifier loses track of the results of functions with LD_ABS loads"},
 		{asm.FnTailCall.Call(), "a program that it tail-calls would end the whole run"},
 		{asm.Instruction{OpCode: asm.OpCode(asm.JumpClass) | asm.OpCode(opMayGoto)}, ""},
 	} {

@@ -106,7 +106,8 @@ func (l *linker) hook(entry *ebpf.ProgramSpec,
 ) (*fragment, map[string]string, error) {
 	p := c.Programs[program]
 	if p == nil {
-		return nil, nil, &refusal{fmt.Sprintf("its collection has no program %q", program), "name one of the collection's"}
+		return nil, nil, &refusal{fmt.Sprintf("its collection has no program %q", program),
+			"set Program to one of the collection's programs"}
 	}
 	if err := l.checkCompatible(entry, p); err != nil {
 		return nil, nil, err
@@ -128,9 +129,9 @@ func (l *linker) hook(entry *ebpf.ProgramSpec,
 	case f.throws:
 		return nil, nil, refuseThrow()
 	case f.gplOnly != "" && !gplCompatible(entry.License):
-		return nil, nil, &refusal{fmt.Sprintf("calls %s, which only GPL-compatible programs may, "+
-			"and the entrypoint's licence is %q", f.gplOnly, entry.License),
-			"do without it, or hook a program with a GPL-compatible licence"}
+		return nil, nil, &refusal{fmt.Sprintf("calls the GPL-only %s, but the entrypoint's license is %q",
+			f.gplOnly, entry.License),
+			"remove the call, or hook a program with a GPL-compatible license"}
 	case f.kconfig:
 		if err := l.takeKconfig(entry, c); err != nil {
 			return nil, nil, err
@@ -150,8 +151,8 @@ func refuseThrow() error {
 func (l *linker) checkCompatible(entry, p *ebpf.ProgramSpec) error {
 	switch {
 	case handlesFrags(entry) && !handlesFrags(p):
-		return &refusal{"handles no packets in several fragments (BPF_F_XDP_HAS_FRAGS), but the entrypoint does",
-			`see to it that it reads packets with bpf_xdp_load_bytes, and put it into the section "xdp.frags"`}
+		return &refusal{"does not support XDP frags (BPF_F_XDP_HAS_FRAGS), but the entrypoint does",
+			`read packets with bpf_xdp_load_bytes, and put the program in the section "xdp.frags"`}
 	case !sameOrder(entry.ByteOrder, p.ByteOrder):
 		return &refusal{
 			fmt.Sprintf("is %s, but the entrypoint is %s", p.ByteOrder, entry.ByteOrder), "compile it for the same byte order",
@@ -170,7 +171,7 @@ func sameOrder(a, b binary.ByteOrder) bool {
 func (l *linker) takeKconfig(entry *ebpf.ProgramSpec, c *ebpf.CollectionSpec) error {
 	if other, ok := l.kconfig[entry]; ok && other != c {
 		return &refusal{"reads the kernel's configuration (__kconfig), as another part of the entrypoint does; " +
-			"a program can have one such map",
+			"a program can have only one such map",
 			"pass its input in a global variable"}
 	}
 	l.kconfig[entry] = c
@@ -192,7 +193,7 @@ func (l *linker) takeSingle(entry *ebpf.ProgramSpec, f *fragment) error {
 
 		key := singleMap{entry, m.Type}
 		if other, ok := l.single[key]; ok && other != name {
-			return &refusal{fmt.Sprintf("brings a second map of type %s (%q beside %q), of which a program can have one",
+			return &refusal{fmt.Sprintf("adds a second map of type %s (%q besides %q), but a program can have only one",
 				m.Type, name, other),
 				"share one (one *CollectionSpec for several hooks), or use a map of another type"}
 		}

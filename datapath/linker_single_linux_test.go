@@ -41,11 +41,11 @@ func TestSingleMaps(t *testing.T) {
 	perCPU := &ebpf.MapSpec{Name: "storage", Type: ebpf.PerCPUCGroupStorage, KeySize: 8, ValueSize: 8}
 	singleMaps{
 		ingress, storage, perCPU,
-		`brings a second map of type PerCPUCGroupStorage ("dp_entry__acme__b__one" beside "dp_entry__acme__a__one")`,
+		`adds a second map of type PerCPUCGroupStorage ("dp_entry__acme__b__one" besides "dp_entry__acme__a__one")`,
 	}.test(t)
 	singleMaps{
 		ingress, perCPU, storage,
-		`brings a second map of type CGroupStorage ("dp_entry__acme__b__one" beside "dp_entry__acme__a__one")`,
+		`adds a second map of type CGroupStorage ("dp_entry__acme__b__one" besides "dp_entry__acme__a__one")`,
 	}.test(t)
 }
 
@@ -60,7 +60,7 @@ func TestGuestArenas(t *testing.T) {
 		Name: "arena", Type: ebpf.Arena, MaxEntries: 1, Flags: 1 << 10 /* BPF_F_MMAPABLE */, MapExtra: 1 << 44,
 	}
 	singleMaps{
-		runnable()[0], arena, nil, `brings a second map of type Arena ("dp_entry__acme__b__one" beside "one")`,
+		runnable()[0], arena, nil, `adds a second map of type Arena ("dp_entry__acme__b__one" besides "one")`,
 	}.test(t)
 }
 
@@ -87,7 +87,7 @@ func (c singleMaps) test(t *testing.T) {
 
 	hooks[1].Collection = entry.Copy()
 	_, err = datapath.NewPlan(entry, hooks[1:2], datapath.Options{})
-	assert.ErrorContains(t, err, `("dp_entry__acme__b__one" beside "one")`, "the original has one, too")
+	assert.ErrorContains(t, err, `("dp_entry__acme__b__one" besides "one")`, "the original has one, too")
 }
 
 // A loaded map counts like a map by name, once.

@@ -283,11 +283,11 @@ func TestHookRefuses(t *testing.T) {
 	}{
 		{`its collection has no program "hook"`, plain, &ebpf.CollectionSpec{}},
 		{`uses the map "gone", which its collection does not have`, plain, only(using("gone"))},
-		{"handles no packets in several fragments", frags, only(using())},
+		{"does not support XDP frags", frags, only(using())},
 		{"is BigEndian, but the entrypoint is LittleEndian", func(p *ebpf.ProgramSpec) { p.ByteOrder = binary.LittleEndian },
 			only(with(func(p *ebpf.ProgramSpec) { p.ByteOrder = binary.BigEndian }))},
 		{
-			"calls bpf_fib_lookup, which only GPL-compatible programs may, and the entrypoint's licence is \"Proprietary\"",
+			`calls the GPL-only bpf_fib_lookup, but the entrypoint's license is "Proprietary"`,
 			proprietary, only(with(call(asm.FnFibLookup.Call()))),
 		},
 		{"calls bpf_throw", plain, only(with(call(throw)))},
@@ -296,7 +296,7 @@ func TestHookRefuses(t *testing.T) {
 			`tail-calls the program "tail", which is SchedCLS, but the entrypoint is XDP`, plain,
 			calling(with(func(p *ebpf.ProgramSpec) { p.Type = ebpf.SchedCLS })),
 		},
-		{`tail-calls the program "tail", which handles no packets in several fragments`, frags, calling(using())},
+		{`tail-calls the program "tail", which does not support XDP frags`, frags, calling(using())},
 		{`tail-calls the program "tail", which calls bpf_fib_lookup without`, plain, calling(with(func(p *ebpf.ProgramSpec) {
 			call(asm.FnFibLookup.Call())(p)
 			p.License = "MIT"

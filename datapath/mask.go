@@ -39,7 +39,7 @@ const (
 func (p *Plan) Masks(program string, loaded map[string]*ebpf.Map) (*Masks, error) {
 	at := slices.IndexFunc(p.entrypoints, func(e *entrypoint) bool { return e.name == program })
 	if at < 0 || p.entrypoints[at].mask == nil {
-		return nil, fmt.Errorf("find masks: entrypoint %q is not shared: name it in Options.Shared", program)
+		return nil, fmt.Errorf("find masks: entrypoint %q is not shared: add it to Options.Shared", program)
 	}
 
 	layout := p.entrypoints[at].mask
@@ -132,8 +132,8 @@ type maskLayout struct {
 func (p *Plan) addMasks(e *entrypoint) error {
 	if len(e.hooks) > maskBits {
 		return e.error(&refusal{
-			fmt.Sprintf("has %d hooks, more than the %d of a mask", len(e.hooks), maskBits),
-			"take it from Options.Shared, or have fewer hooks",
+			fmt.Sprintf("has %d hooks, but a mask supports only %d", len(e.hooks), maskBits),
+			"remove it from Options.Shared, or use fewer hooks",
 		})
 	}
 

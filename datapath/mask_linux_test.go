@@ -94,7 +94,7 @@ func TestMasksHave64Hooks(t *testing.T) {
 	plan, loaded := planAndLoad(t, tcKind().spec(returning(0)), numbered(tcKind(), trace, 65),
 		datapath.Options{Shared: "entry", WithoutRefused: true})
 	require.Len(t, plan.Refused(), 1)
-	require.ErrorContains(t, plan.Refused()[0], "has 65 hooks, more than the 64 of a mask")
+	require.ErrorContains(t, plan.Refused()[0], "has 65 hooks, but a mask supports only 64")
 	for i := range 64 {
 		require.NoError(t, masksOf(t, plan, loaded).Set(loopback, "acme/"+strconv.Itoa(i)))
 		onPacket(t, loaded.Programs["entry"])
@@ -193,7 +193,7 @@ func TestMasksAreSetAndRead(t *testing.T) {
 	}
 	assert.ErrorContains(t, masks.Set(0), "0 is not the index of an interface")
 	_, err := plan.Masks("other", loaded.Maps)
-	assert.ErrorContains(t, err, "name it in Options.Shared")
+	assert.ErrorContains(t, err, "Options.Shared")
 	_, err = plan.Masks("entry", nil)
 	assert.ErrorContains(t, err, "pass the maps of the collection that this plan built")
 	_, err = datapath.NewPlan(egress().spec(returning(1)), nil, datapath.Options{Shared: "entry"})

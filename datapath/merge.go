@@ -99,12 +99,12 @@ func (m *merger) mergeMap(entry *ebpf.ProgramSpec, name string, names map[string
 // Pinning may differ.
 func (m *merger) shareMap(name string, spec *ebpf.MapSpec) error {
 	own := m.out.Maps[name]
-	const fix = "declare it as the original does, or take it from SharedMaps"
+	const fix = "declare it as the original does, or remove it from SharedMaps"
 	switch {
 	case own == nil:
 		return &refusal{fmt.Sprintf("shares the map %q, which the instrumented collection does not have", name), fix}
 	case spec.Type == ebpf.ProgramArray || strings.HasPrefix(name, "."):
-		return &refusal{fmt.Sprintf("shares %q, which holds programs or global variables", name), "take it from SharedMaps"}
+		return &refusal{fmt.Sprintf("shares %q, which holds programs or global variables", name), "remove it from SharedMaps"}
 	case own.Type != spec.Type || own.KeySize != spec.KeySize || own.ValueSize != spec.ValueSize:
 		return &refusal{fmt.Sprintf("shares the map %q, whose type, keys or values differ", name), fix}
 	}
@@ -209,7 +209,7 @@ func (m *merger) findPinned(name string, spec *ebpf.MapSpec) (key string, shared
 		if difference := mapDifference(spec, other); difference != "" {
 			return "", nil, &refusal{fmt.Sprintf("its map %q is pinned under the same name as another one, but the %s differs",
 				spec.Name, difference),
-				"give one of them another name"}
+				"rename one of them"}
 		}
 		return key, other, nil
 	}
@@ -321,7 +321,7 @@ func (m *merger) claimFor(entry *ebpf.ProgramSpec, what string) error {
 	if entry.Ifindex != 0 {
 		return &refusal{fmt.Sprintf("has a %s, and the entrypoint is bound to an interface (Ifindex), "+
 			"where kernels allow no tail calls", what),
-			"do without tail calls, or hook an entrypoint that is not bound"}
+			"remove the tail calls, or hook an entrypoint that is not bound"}
 	}
 
 	owner := ownerOf(entry)
@@ -375,7 +375,8 @@ func (m *merger) mergeProgram(entry *ebpf.ProgramSpec, name string, names map[st
 func (m *merger) checkTailCallTarget(entry, p *ebpf.ProgramSpec, name string) error {
 	which := fmt.Sprintf("tail-calls the program %q, which ", name)
 	if p.Type != entry.Type && p.Type != ebpf.UnspecifiedProgram && p.Type != ebpf.Extension {
-		return &refusal{which + fmt.Sprintf("is %s, but the entrypoint is %s", p.Type, entry.Type), "make them of one type"}
+		return &refusal{which + fmt.Sprintf("is %s, but the entrypoint is %s", p.Type, entry.Type),
+			"use the same program type for both"}
 	}
 
 	f, err := inspect(p)
@@ -384,7 +385,7 @@ func (m *merger) checkTailCallTarget(entry, p *ebpf.ProgramSpec, name string) er
 	}
 	if err == nil && f.gplOnly != "" && !gplCompatible(p.License) {
 		err = &refusal{
-			fmt.Sprintf("calls %s without a GPL-compatible licence", f.gplOnly), "license it under the GPL, or do without",
+			fmt.Sprintf("calls %s without a GPL-compatible license", f.gplOnly), "license it under the GPL, or remove the call",
 		}
 	}
 

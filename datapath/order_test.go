@@ -146,7 +146,8 @@ func cycleTexts(t *testing.T, errs []error) []string {
 func TestCycleErrorNamesTheWayOut(t *testing.T) {
 	_, _, errs := order(parseHooks("a/x >b", "b/x >a"))
 	require.EqualError(t, errors.Join(errs...),
-		`order pre hooks of entrypoint "entry": a/x, b/x cannot come before one another: drop at least one of "a/x after b", "b/x after a"`)
+		`order pre hooks of entrypoint "entry": a/x, b/x have cyclic ordering constraints: `+
+			`drop at least one of "a/x after b", "b/x after a"`)
 
 	_, _, errs = order(parseHooks("a/x >a/x", "b/y >a/x"))
 	require.EqualError(t, errors.Join(errs...),

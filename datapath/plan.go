@@ -214,7 +214,7 @@ func (e *entrypoint) build(l *linker, o Options) error {
 	if e.counters && len(e.hooks) > countersMaxHooks {
 		return e.error(&refusal{
 			fmt.Sprintf("has %d hooks, more than the %d that can be counted", len(e.hooks), countersMaxHooks),
-			"leave Options.Counters out",
+			"unset Options.Counters",
 		})
 	}
 
@@ -253,7 +253,7 @@ func (e *entrypoint) linkOriginal(l *linker) error {
 		if strings.HasPrefix(name, reserved) {
 			return &refusal{
 				fmt.Sprintf("has the function %q, whose name is reserved for generated ones", name),
-				"instrument the collection from which it was built, or rename the function",
+				"pass the original collection instead of an instrumented one, or rename the function",
 			}
 		}
 	}
@@ -300,7 +300,7 @@ func (h *plannedHook) defaultProceed(verdicts ...int32) {
 // addMap adds a map that an option needs.
 func (p *Plan) addMap(key string, m *ebpf.MapSpec, option string) error {
 	if p.linked.Maps[key] != nil {
-		return fmt.Errorf("the collection has a map %q: rename it, or leave Options.%s out", key, option)
+		return fmt.Errorf("the collection has a map %q: rename it, or unset Options.%s", key, option)
 	}
 
 	if p.linked.Maps == nil {

@@ -29,7 +29,7 @@ func (p *Plan) String() string {
 	}
 
 	for _, c := range p.ignored {
-		fmt.Fprintf(&b, "\nignored at %s: %s: no %s hook of that name is there",
+		fmt.Fprintf(&b, "\nignored at %s: %s: no %s hook of that name exists",
 			printable(c.Entrypoint), printable(c.String()), c.Kind)
 	}
 	if len(p.ignored) > 0 {
@@ -86,7 +86,7 @@ func (e *entrypoint) explainComposition(h *plannedHook) string {
 	if h.composition != Slot {
 		return h.why
 	}
-	return fmt.Sprintf("%s; empty, it returns %s", h.why, e.typ.verdict(h.empty))
+	return fmt.Sprintf("%s; returns %s while empty", h.why, e.typ.verdict(h.empty))
 }
 
 // describeVerdicts describes the effect of a hook's verdicts.
@@ -103,9 +103,9 @@ func (e *entrypoint) describeVerdicts(h *plannedHook) string {
 
 	switch {
 	case h.Kind == Pre:
-		return rule + " goes on, others end the run"
+		return rule + " continues, others end the run"
 	case h.AfterTermination:
-		return rule + " keeps the verdict, others replace it; runs also after a pre hook's end"
+		return rule + " keeps the verdict, others replace it; also runs after a pre hook ends the run"
 	default:
 		return rule + " keeps the verdict, others replace it"
 	}
@@ -120,7 +120,7 @@ func (e *entrypoint) printRules(w io.Writer) {
 	if e.frame > 0 {
 		fmt.Fprintf(w, "  stack: %d bytes", e.frame)
 		if saved := e.shift - e.reservedStack(); saved > 0 {
-			fmt.Fprintf(w, ", %d of them to save registers around pasted code", saved)
+			fmt.Fprintf(w, ", %d of them to save registers around inlined code", saved)
 		}
 		fmt.Fprintln(w)
 	}

@@ -57,7 +57,7 @@ func TestNamesOfVerdicts(t *testing.T) {
 		h.Proceed = []int32{-1, 0, 1, 2, 3, 7}
 		plan := mustPlan(t, program(tc.program, tc.attach, 1), []datapath.Hook{h}, datapath.Options{})
 		assert.Contains(t, plan.String(), "entry ("+tc.name+")\n")
-		assert.Contains(t, plan.String(), "  "+tc.rule+" goes on")
+		assert.Contains(t, plan.String(), "  "+tc.rule+" continues")
 	}
 }
 
@@ -75,7 +75,7 @@ func TestPlanShowsItsStack(t *testing.T) {
 	assert.NotContains(t, stack(), "stack:")
 	assert.Contains(t, stack(using(24)), "  stack: 24 bytes\n")
 	assert.Contains(t, stack(append(greedy, using(24))...),
-		"  stack: 40 bytes, 16 of them to save registers around pasted code\n")
+		"  stack: 40 bytes, 16 of them to save registers around inlined code\n")
 }
 
 var _ = flag.Bool("update", false, "rewrite the golden files")

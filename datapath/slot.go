@@ -44,19 +44,20 @@ func (p *Plan) Slots() []SlotInfo {
 func (e *entrypoint) checkSlot(spec *ebpf.CollectionSpec, h *plannedHook, o Options) error {
 	if !o.Features.Freplace {
 		return &refusal{
-			"is a slot, and the kernel has no program extensions", "set Features.Freplace if it has, or " + h.linkAdvice(),
+			"is a slot, but the kernel does not support program extensions (freplace)",
+			"set Features.Freplace if it does, or " + h.linkAdvice(),
 		}
 	}
 
 	if array := progArrayWith(spec, e.key); array != "" {
 		return &refusal{
 			fmt.Sprintf("is a slot of a program that the map %q holds for tail calls, "+
-				"and the kernel replaces no functions of such programs", array), h.linkAdvice(),
+				"and the kernel cannot replace functions of such programs", array), h.linkAdvice(),
 		}
 	}
 	if listed(o.TailCalled, e.key) {
 		return &refusal{
-			"is a slot of a program in TailCalled, and the kernel replaces no functions of programs in a PROG_ARRAY",
+			"is a slot of a program in TailCalled, and the kernel cannot replace functions of programs in a PROG_ARRAY",
 			h.linkAdvice(),
 		}
 	}
@@ -64,8 +65,8 @@ func (e *entrypoint) checkSlot(spec *ebpf.CollectionSpec, h *plannedHook, o Opti
 	for _, verdict := range h.Proceed {
 		if c := e.typ.clamp; c != nil && (verdict < c.low || verdict > c.high) {
 			return &refusal{
-				"proceeds with " + e.typ.verdict(verdict) + ", which no program extension of this type can return",
-				"take it from Proceed",
+				"has " + e.typ.verdict(verdict) + " in Proceed, which no program extension of this type can return",
+				"remove it from Proceed",
 			}
 		}
 	}
@@ -78,8 +79,8 @@ func (e *entrypoint) checkSlot(spec *ebpf.CollectionSpec, h *plannedHook, o Opti
 	// Otherwise the empty slot fails closed.
 	if slices.Contains(h.Proceed, e.typ.deny) {
 		return &refusal{
-			"proceeds with " + e.typ.verdict(e.typ.deny) + ", which a slot returns to end the run while it is empty",
-			"take it from Proceed, or set Options.SlotsFailOpen",
+			"has " + e.typ.verdict(e.typ.deny) + " in Proceed, but an empty slot returns that verdict to end the run",
+			"remove it from Proceed, or set Options.SlotsFailOpen",
 		}
 	}
 	h.empty = e.typ.deny
@@ -91,7 +92,7 @@ func (h *plannedHook) linkAdvice() string {
 	if h.Collection != nil {
 		return "leave Composition at Auto"
 	}
-	return "bring the hook's collection"
+	return "set Hook.Collection"
 }
 
 // progArrayWith returns the PROG_ARRAY that contains a program, or "". The kernel does not extend such programs

@@ -29,7 +29,7 @@ func (a *allocation) run(ctx context.Context) ([]Lease, error) {
 	errs := []error{err}
 	for _, r := range a.taken {
 		if err := a.tx.Release(r.Address, r.Owner); err != nil {
-			errs = append(errs, fmt.Errorf("give back %s: %w", r.Address, err))
+			errs = append(errs, fmt.Errorf("release %s: %w", r.Address, err))
 		}
 	}
 	return nil, errors.Join(errs...)

@@ -100,7 +100,7 @@ const separators = " \t\n\v\f\r\x00"
 
 func validateName(key, value string, bad func(rune) bool) error {
 	if value == "" {
-		return fmt.Errorf("%w: %s is empty; name the attachment", ErrInvalidOwner, key)
+		return fmt.Errorf("%w: %s is empty; set it to identify the attachment", ErrInvalidOwner, key)
 	}
 	return validateText(key, value, bad)
 }

@@ -54,7 +54,7 @@ func NewBlocks(r Range, o BlockOptions) (*Blocks, error) {
 		return nil, err
 	}
 	if minBits, maxBits := max(1, r.Subnet.Bits()), r.Start.BitLen(); o.Bits < minBits || o.Bits > maxBits {
-		return nil, fmt.Errorf("BlockOptions.Bits=%d: is not the length of a prefix in %s; use %d to %d",
+		return nil, fmt.Errorf("BlockOptions.Bits=%d: is not a valid prefix length for %s; use %d to %d",
 			o.Bits, r.Subnet, minBits, maxBits)
 	}
 
@@ -144,7 +144,7 @@ func (b *Blocks) Held(node string) []netip.Prefix {
 
 func validateNode(node string) error {
 	if node == "" {
-		return fmt.Errorf("%w: node is empty; name the node of the block", ErrInvalidOwner)
+		return fmt.Errorf("%w: node is empty; set it to the node that owns the block", ErrInvalidOwner)
 	}
 	return validateText("node", node, unprintable)
 }

@@ -72,7 +72,7 @@ func TestBlocksRefuse(t *testing.T) {
 	r := ipam.Range{Subnet: cidr("10.1.0.0/16")}
 	for _, bits := range []int{0, 15, 33} {
 		_, err := ipam.NewBlocks(r, ipam.BlockOptions{Bits: bits})
-		require.ErrorContains(t, err, "is not the length of a prefix in 10.1.0.0/16; use 16 to 32")
+		require.ErrorContains(t, err, "is not a valid prefix length for 10.1.0.0/16; use 16 to 32")
 	}
 	_, err := ipam.NewBlocks(ipam.Range{}, ipam.BlockOptions{Bits: 24})
 	require.ErrorAs(t, err, new(*ipam.RangeError))

@@ -41,13 +41,13 @@ func (e *ExhaustedError) Error() string {
 	size, keptBack := fmt.Sprint(e.Size), ""
 	if e.KeptBack > 0 { // the size differs from the number of addresses between the ends of the ranges
 		size += " that may be handed out"
-		keptBack = fmt.Sprintf(" (%d kept back as gateway, excluded, network or broadcast address)", e.KeptBack)
+		keptBack = fmt.Sprintf(" (%d reserved as gateway, excluded, network or broadcast address)", e.KeptBack)
 	}
 
 	if e.Resting == 0 {
 		return head + fmt.Sprintf("all %s are taken%s; release stale leases (GC) or widen the range", size, keptBack)
 	}
-	return head + fmt.Sprintf("of %s%s, %d are taken and %d rest in quarantine, the first until %s; "+
+	return head + fmt.Sprintf("of %s%s, %d are taken and %d are in quarantine, the first until %s; "+
 		"wait, release stale leases (GC) or widen the range",
 		size, keptBack, e.Size-min(e.Size, e.Resting), e.Resting, e.Next.Format(time.RFC3339))
 }

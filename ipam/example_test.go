@@ -50,7 +50,7 @@ func ExampleParseRange() {
 	r, err := ipam.ParseRange("10.1.0.0/24", "10.1.0.100", "", "")
 	fmt.Println(r, r.Gateway, err)
 	// Output:
-	// gateway="10.2.0.1": is outside the subnet 10.1.0.0/24; name an address of the subnet or leave it out for the default
+	// gateway="10.2.0.1": is outside the subnet 10.1.0.0/24; use an address in the subnet or omit it for the default
 	// 10.1.0.100-10.1.0.254 10.1.0.1 <nil>
 }
 
@@ -65,7 +65,7 @@ func ExamplePool_Status() {
 	fmt.Println(errors.Is(err, ipam.ErrExhausted), err)
 	// Output:
 	// <nil>
-	// true range set 0 (10.1.0.1-10.1.0.2): no free address: all 1 that may be handed out are taken (1 kept back as gateway, excluded, network or broadcast address); release stale leases (GC) or widen the range
+	// true range set 0 (10.1.0.1-10.1.0.2): no free address: all 1 that may be handed out are taken (1 reserved as gateway, excluded, network or broadcast address); release stale leases (GC) or widen the range
 }
 
 // An owner can request an address; it gets that address or an error.

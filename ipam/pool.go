@@ -55,7 +55,7 @@ func NewPool(store Store, o PoolOptions, sets ...RangeSet) (*Pool, error) {
 		return nil, err
 	}
 	if kept := store.Rest(); o.Quarantine > kept {
-		return nil, fmt.Errorf("quarantine %s: the store keeps times of release for %s only; "+
+		return nil, fmt.Errorf("quarantine %s: the store keeps release times for %s only; "+
 			"set Rest in its options (hostlocal.Options, ipam.MemoryOptions) to at least %[1]s", o.Quarantine, kept)
 	}
 
@@ -122,8 +122,8 @@ func (p *Pool) requestsBySet(requested []netip.Addr) ([]netip.Addr, error) {
 				ErrNotAllocatable, addr, render(p.spaces, space.String, " or "))
 		}
 		if wanted[set].IsValid() && wanted[set] != addr {
-			return nil, fmt.Errorf("%w: %s and %s are both requested of range set %d, which gives one address; "+
-				"request one of them",
+			return nil, fmt.Errorf(
+				"%w: %s and %s are both requested from range set %d, which allocates only one address; request one of them",
 				ErrNotAllocatable, wanted[set], addr, set)
 		}
 		wanted[set] = addr
@@ -164,7 +164,7 @@ func (p *Pool) Undo(ctx context.Context, leases []Lease) error {
 			fresh = append(fresh, Reservation{l.Address.Addr(), l.Owner})
 		}
 	}
-	return p.releaseAll(ctx, "give back", fresh)
+	return p.releaseAll(ctx, "undo allocation of", fresh)
 }
 
 // releaseAll releases reservations. It continues after an error, and does not write if list is empty.
@@ -208,7 +208,7 @@ func (p *Pool) Leases(ctx context.Context, o Owner) ([]Lease, error) {
 
 func (p *Pool) held(ctx context.Context, o Owner) (held []Reservation, err error) {
 	if o.ContainerID == "" {
-		return nil, fmt.Errorf("%w: containerID is empty; name the attachment", ErrInvalidOwner)
+		return nil, fmt.Errorf("%w: containerID is empty; set it to identify the attachment", ErrInvalidOwner)
 	}
 
 	err = p.store.View(ctx, func(tx ReadTx) error {

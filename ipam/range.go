@@ -59,7 +59,7 @@ func ParseRange(subnet, start, end, gateway string) (Range, error) {
 		addr, err := netip.ParseAddr(f.text)
 		if err != nil {
 			return Range{}, &RangeError{Key: f.key, Value: f.text, Reason: "is not an IP address",
-				Fix: "write an address such as 10.1.0.10 or leave it out for the default"}
+				Fix: "write an address such as 10.1.0.10 or omit it for the default"}
 		}
 		*f.into = addr
 	}
@@ -92,7 +92,7 @@ func ParseExclude(text string) (netip.Prefix, error) {
 }
 
 func missingSubnet() error {
-	return &RangeError{Key: "subnet", Reason: "is missing", Fix: "name the subnet of the range, such as 10.1.0.0/16"}
+	return &RangeError{Key: "subnet", Reason: "is missing", Fix: "set it to the subnet of the range, such as 10.1.0.0/16"}
 }
 
 // Normalize returns the range with its defaults filled in, or a [*RangeError].
@@ -124,7 +124,7 @@ func (r Range) normalize() (Range, error) {
 	r.Gateway = r.Gateway.Unmap()
 	if r.NoGateway && r.Gateway.IsValid() {
 		return Range{}, &RangeError{Key: "gateway", Value: r.Gateway.String(), Reason: "is set together with NoGateway",
-			Fix: "leave one of them out"}
+			Fix: "remove one of them"}
 	}
 	if !r.Gateway.IsValid() && !r.NoGateway && !r.Subnet.IsSingleIP() {
 		r.Gateway = first
@@ -162,9 +162,9 @@ func (r Range) checkAddrs() error {
 		addr netip.Addr
 		fix  string
 	}{
-		{"rangeStart", r.Start, "name an address of the subnet or leave it out for the first usable one"},
-		{"rangeEnd", r.End, "name an address of the subnet or leave it out for the last usable one"},
-		{"gateway", r.Gateway, "name an address of the subnet or leave it out for the default"},
+		{"rangeStart", r.Start, "use an address in the subnet or omit it for the first usable one"},
+		{"rangeEnd", r.End, "use an address in the subnet or omit it for the last usable one"},
+		{"gateway", r.Gateway, "use an address in the subnet or omit it for the default"},
 	} {
 		if f.addr.Zone() != "" {
 			return &RangeError{
@@ -181,8 +181,8 @@ func (r Range) checkAddrs() error {
 	}
 
 	if r.End.Less(r.Start) {
-		return &RangeError{Key: "rangeStart", Value: r.Start.String(), Reason: "lies after rangeEnd " + r.End.String(),
-			Fix: "exchange them or leave one out"}
+		return &RangeError{Key: "rangeStart", Value: r.Start.String(), Reason: "is after rangeEnd " + r.End.String(),
+			Fix: "swap them, or omit one"}
 	}
 	return nil
 }
@@ -288,7 +288,7 @@ func checkRoom(sets []RangeSet) error {
 		}
 
 		r := s.RangeSet[0]
-		why := "only the gateway and exclusions are there"
+		why := "the range contains only the gateway and excluded addresses"
 		if len(r.segments(gateways([]RangeSet{{r}}))) > 0 {
 			why = "the rest are gateways of other ranges"
 		}
@@ -301,7 +301,7 @@ func checkRoom(sets []RangeSet) error {
 func (s RangeSet) normalize(set int) (RangeSet, error) {
 	if len(s) == 0 {
 		return nil, &RangeError{
-			Set: set, Reason: "range set is empty", Fix: "give it at least one range with a subnet, or remove it",
+			Set: set, Reason: "range set is empty", Fix: "add at least one range with a subnet, or remove it",
 		}
 	}
 
@@ -313,8 +313,8 @@ func (s RangeSet) normalize(set int) (RangeSet, error) {
 		}
 		if i > 0 && n.Start.BitLen() != out[0].Start.BitLen() {
 			return nil, &RangeError{Set: set, Range: i, Key: "subnet", Value: n.Subnet.String(),
-				Reason: fmt.Sprintf("is of another address family than %s in the same range set", out[0].Subnet),
-				Fix:    "give each address family a range set of its own"}
+				Reason: fmt.Sprintf("is not in the same IP family as %s in the same range set", out[0].Subnet),
+				Fix:    "use a separate range set for each IP family"}
 		}
 		out = append(out, n)
 	}

@@ -102,7 +102,7 @@ func TestParseRangeRefuses(t *testing.T) {
 		},
 		"gateway/outside": {
 			subnet: "10.1.2.0/24", gateway: "10.1.3.1", key: "gateway",
-			want: `gateway="10.1.3.1": is outside the subnet 10.1.2.0/24; name an address of the subnet or leave it out`,
+			want: `gateway="10.1.3.1": is outside the subnet 10.1.2.0/24`,
 		},
 		"gateway/link-local":   {subnet: "10.1.2.0/24", gateway: "fe80::1", key: "gateway", want: "is outside the subnet"},
 		"gateway/other family": {subnet: "10.1.2.0/24", gateway: "fd00::1", key: "gateway", want: "is outside the subnet"},
@@ -116,10 +116,10 @@ func TestParseRangeRefuses(t *testing.T) {
 		"end/outside":   {subnet: "10.1.2.0/24", end: "10.1.3.0", key: "rangeEnd", want: "is outside the subnet"},
 		"start/after end": {
 			subnet: "10.1.2.0/24", start: "10.1.2.20", end: "10.1.2.10", key: "rangeStart",
-			want: `rangeStart="10.1.2.20": lies after rangeEnd 10.1.2.10`,
+			want: `rangeStart="10.1.2.20": is after rangeEnd 10.1.2.10`,
 		},
 		"start/after default end": {subnet: "255.255.255.252/30", start: "255.255.255.255", gateway: "255.255.255.255",
-			key: "rangeStart", want: "lies after rangeEnd 255.255.255.254"},
+			key: "rangeStart", want: "is after rangeEnd 255.255.255.254"},
 	} {
 		t.Run(name, func(t *testing.T) {
 			_, err := ParseRange(c.subnet, c.start, c.end, c.gateway)
@@ -140,7 +140,7 @@ func TestNormalizeSetsRefuses(t *testing.T) {
 	}{
 		"empty set": {sets: [][]string{{"10.1.0.0/24"}, {}}, set: 1, want: "range set is empty"},
 		"mixed families": {
-			sets: [][]string{{"10.1.0.0/24", "fd00::/64"}}, index: 1, want: "is of another address family than 10.1.0.0/24",
+			sets: [][]string{{"10.1.0.0/24", "fd00::/64"}}, index: 1, want: "IP family as 10.1.0.0/24",
 		},
 		"overlap/inside a set": {
 			sets: [][]string{{"10.1.0.0/22", "10.1.2.0/24"}}, index: 1, want: "10.1.2.1-10.1.2.254 overlaps 10.1.0.1-10.1.3.254",

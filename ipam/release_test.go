@@ -71,8 +71,8 @@ func TestQuarantine(t *testing.T) {
 		require.ErrorAs(t, err, &full)
 		assert.Equal(t, []any{uint64(5), uint64(2), first.Add(time.Minute)}, []any{full.Size, full.Resting, full.Next})
 		assert.ErrorContains(t, err,
-			"of 5 that may be handed out (1 kept back as gateway, excluded, network or broadcast address), "+
-				"3 are taken and 2 rest in quarantine, the first until "+first.Add(time.Minute).Format(time.RFC3339)+";")
+			"of 5 that may be handed out (1 reserved as gateway, excluded, network or broadcast address), "+
+				"3 are taken and 2 are in quarantine, the first until "+first.Add(time.Minute).Format(time.RFC3339)+";")
 		require.ErrorAs(t, p.Status(t.Context()), &full)
 		assert.Equal(t, first.Add(time.Minute), full.Next)
 	})
@@ -151,10 +151,10 @@ func TestQuarantineNeedsRest(t *testing.T) {
 		want             string
 	}{
 		{
-			0, time.Minute, "quarantine 1m0s: the store keeps times of release for 0s only; " +
+			0, time.Minute, "quarantine 1m0s: the store keeps release times for 0s only; " +
 				"set Rest in its options (hostlocal.Options, ipam.MemoryOptions) to at least 1m0s",
 		},
-		{30 * time.Second, time.Minute, "quarantine 1m0s: the store keeps times of release for 30s only"},
+		{30 * time.Second, time.Minute, "quarantine 1m0s: the store keeps release times for 30s only"},
 		{time.Minute, time.Minute, ""},
 		{time.Hour, time.Minute, ""},
 		{time.Minute, 0, ""},
@@ -208,7 +208,7 @@ func TestPoolUndo(t *testing.T) {
 	store.f = faults{release: 1, err: boom}
 	err = p.Undo(ctx, leases)
 	require.ErrorIs(t, err, boom)
-	require.ErrorContains(t, err, "give back 10.2.0.2 of a/eth0")
+	require.ErrorContains(t, err, "10.2.0.2 of a/eth0")
 	before := map[netip.Addr]Owner{addr("10.9.0.9"): owner("a"), addr("10.1.0.9"): owner("a")}
 	require.Len(t, m.state.owners, 3, "it goes on")
 	store.f = faults{}

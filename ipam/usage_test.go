@@ -268,10 +268,10 @@ func TestExhaustedKeepsBack(t *testing.T) {
 	wide := Range{Subnet: pfx("fd00::/32")}
 	for want, s := range map[string]RangeSet{
 		"all 2 are taken;": {{Subnet: pfx("10.1.0.0/24"), Start: addr("10.1.0.5"), End: addr("10.1.0.6")}},
-		"all 2 that may be handed out are taken (4 kept back as": {{
+		"all 2 that may be handed out are taken (4 reserved as": {{
 			Subnet: pfx("10.1.0.0/29"), Exclude: pfxs("10.1.0.4/31", "10.1.0.6/32"),
 		}},
-		"all 2 that may be handed out are taken (2 kept back as": {
+		"all 2 that may be handed out are taken (2 reserved as": {
 			{Subnet: pfx("10.1.0.0/30")}, {Subnet: pfx("10.2.0.0/30"), Exclude: pfxs("10.2.0.0/32"), Gateway: addr("10.2.0.2")},
 		},
 		"all 18446744073709551615 are taken;": {wide},
@@ -286,7 +286,7 @@ func TestExhaustedKeepsBack(t *testing.T) {
 		}))
 	}
 	resting := &ExhaustedError{Set: 1, Size: 5, Resting: 2, Next: time.Unix(60, 0).UTC()}
-	assert.ErrorContains(t, resting, "of 5, 3 are taken and 2 rest in quarantine, the first until 1970-01-01T00:01:00Z;")
+	assert.ErrorContains(t, resting, "of 5, 3 are taken and 2 are in quarantine, the first until 1970-01-01T00:01:00Z;")
 }
 
 // BenchmarkUsage compares many ranges with one range that has the same leases.

@@ -183,7 +183,7 @@ func (t *Table[K, V]) logObserveError(r *round) {
 	e := t.work.observeError
 	r.Failed = append(r.Failed, e)
 	if t.work.observeLog.due(e.Err.Error(), time.Now()) {
-		r.logFailure("cannot look", e)
+		r.logFailure("cannot read the current state", e)
 	}
 }
 
@@ -193,7 +193,7 @@ func (t *Table[K, V]) reportKey(r *round, key K, a *attempt) {
 	e := t.keyError(a)
 	r.Failed = append(r.Failed, e)
 
-	text, msg := ErrContested.Error(), "cannot keep"
+	text, msg := ErrContested.Error(), "applied state keeps changing"
 	switch {
 	case a.err == nil: // text omits the number of repairs, so that each one doesn't count as a new failure
 	case a.deleting:

@@ -143,7 +143,7 @@ func TestFailuresInTheLog(t *testing.T) {
 			pass(2 * time.Second)
 			require.Equal(t, []string{
 				`msg="cannot apply" target=one key=a error="bad key" tries=1`,
-				`msg="cannot look" target=one error="bad key" tries=1`,
+				`msg="cannot read the current state" target=one error="bad key" tries=1`,
 			}, j.lines())
 			pass(5 * time.Second)
 			require.Empty(t, j.lines())
@@ -170,7 +170,8 @@ func TestFailuresInTheLog(t *testing.T) {
 			r.Trigger()
 			pass(2 * time.Hour)
 			lines := j.lines()
-			require.Contains(t, lines[0], `msg="cannot keep" target=one key=a error="does not stay as applied`)
+			require.Contains(t, lines[0],
+				`msg="applied state keeps changing" target=one key=a error="keeps changing after it is applied`)
 			require.LessOrEqual(t, len(lines), 8)
 		}},
 		{"deletes/are logged as deletes", func(t *testing.T) {

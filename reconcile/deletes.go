@@ -43,7 +43,7 @@ func (t *Table[K, V]) guardDeletes(r *round, deletes []change[K, V], observed bo
 
 	if len(w.held) > len(before) {
 		r.active = true
-		r.opts.Log.Warn("deletes held back until a second look agrees", "target", t.name, "deletes", len(w.held),
+		r.opts.Log.Warn("deletes held back until a second read confirms them", "target", t.name, "deletes", len(w.held),
 			"observed", len(w.seen.vals), "next look", r.opts.HoldFor)
 	}
 	return released

@@ -320,7 +320,7 @@ func (o Options) validate() error {
 	return checkTargets(o.Targets)
 }
 
-var errNilTarget = errors.New("targets: one is nil; leave it out")
+var errNilTarget = errors.New("targets: one is nil; remove it")
 
 // checkTargets refuses incomplete targets, equal names, and targets that wait for a missing or later target.
 func checkTargets(targets []Target) error {
@@ -334,7 +334,7 @@ func checkTargets(targets []Target) error {
 		}
 
 		if names[t.Name()] {
-			return fmt.Errorf("target %q: the name is taken; give each target its own", t.Name())
+			return fmt.Errorf("target %q: the name is taken; use a unique name for each target", t.Name())
 		}
 		names[t.Name()] = true
 

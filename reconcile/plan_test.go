@@ -146,7 +146,7 @@ func TestStatus(t *testing.T) {
 			}, s.Targets[0])
 			require.NoError(t, s.Ready(0))
 			require.NoError(t, s.Ready(time.Minute))
-			require.ErrorContains(t, s.Ready(59*time.Second), "last looked at 1m0s ago")
+			require.ErrorContains(t, s.Ready(59*time.Second), "last observed 1m0s ago")
 			tbl.Set("b", 1)
 			require.ErrorContains(t, r.Status().Ready(0), "outstanding")
 			_, err := json.Marshal(r.Status())
@@ -220,9 +220,9 @@ func TestNew(t *testing.T) {
 		{"no target", reconcile.Options{}, "targets: none given"},
 		{"nil target", reconcile.Options{Targets: []reconcile.Target{nil}}, "one is nil"},
 		{"nil table", reconcile.Options{Targets: []reconcile.Target{(*table)(nil)}}, "one is nil"},
-		{"no name", reconcile.Options{Targets: []reconcile.Target{mk("", 0)}}, "a target has no name; give NewTable one"},
+		{"no name", reconcile.Options{Targets: []reconcile.Target{mk("", 0)}}, "a target has no name; pass one to NewTable"},
 		{"no store", reconcile.Options{Targets: []reconcile.Target{reconcile.NewTable[string, int]("x", nil, opts{})}},
-			`target "x": has no store; give NewTable one`},
+			`target "x": has no store; pass one to NewTable`},
 		{
 			"after nil", reconcile.Options{Targets: []reconcile.Target{mk("x", 0, nil)}},
 			`target "x": waits for a target that is nil`,

@@ -60,7 +60,7 @@ func (s Status) Ready(maxAge time.Duration) error {
 			return fmt.Errorf("target %s: %w", t.Name, err)
 		}
 		if age := s.Time.Sub(t.LastLook); maxAge > 0 && age > maxAge {
-			return fmt.Errorf("target %s: last looked at %v ago, more than %v", t.Name, age.Round(time.Millisecond), maxAge)
+			return fmt.Errorf("target %s: last observed %v ago, more than %v", t.Name, age.Round(time.Millisecond), maxAge)
 		}
 	}
 	return nil

@@ -14,7 +14,7 @@ var (
 
 	// ErrContested is the error of a key that was applied without an error, but differs again in the next observations:
 	// another party changes it back, or the store reports it in another form than it was given.
-	ErrContested = errors.New("does not stay as applied")
+	ErrContested = errors.New("keeps changing after it is applied")
 )
 
 // A Store is the external state of one kind of object. It reads the whole state and changes single keys.

@@ -198,11 +198,11 @@ func (t *Table[K, V]) check() error {
 	case t == nil:
 		return errNilTarget
 	case t.name == "":
-		return fmt.Errorf("targets: a target has no name; give NewTable one")
+		return fmt.Errorf("targets: a target has no name; pass one to NewTable")
 	case t.store == nil:
-		return fmt.Errorf("target %q: has no store; give NewTable one", t.name)
+		return fmt.Errorf("target %q: has no store; pass one to NewTable", t.name)
 	case slices.Contains(t.opts.After, nil):
-		return fmt.Errorf("target %q: waits for a target that is nil; leave it out of After", t.name)
+		return fmt.Errorf("target %q: waits for a target that is nil; remove it from After", t.name)
 	}
 	return nil
 }
@@ -218,7 +218,7 @@ func (t *Table[K, V]) join(e *Engine) error {
 	t.mu.Lock()
 	defer t.mu.Unlock()
 	if t.engine != nil {
-		return fmt.Errorf("target %q: belongs to another engine; make a table for each", t.name)
+		return fmt.Errorf("target %q: belongs to another engine; create a table for each engine", t.name)
 	}
 	t.engine = e
 	return nil

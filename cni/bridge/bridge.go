@@ -161,7 +161,7 @@ func (a *attachment) ensureBridge() (netif.Link, error) {
 			}
 		}
 		if value, err := a.bridge.Setting("ipv6/conf/accept_ra"); err == nil && value != "0" {
-			a.Log.Warn("containers can give the node IPv6 routes by router advertisements: the setting is read-only",
+			a.Log.Warn("cannot disable accept_ra (read-only sysctl), so containers can send the node IPv6 router advertisements",
 				"interface", bridge.Name, "accept_ra", value)
 		}
 	}
@@ -188,7 +188,7 @@ func (a *attachment) restoreModesOnUndo(before netif.Link) error {
 		return nil
 	}
 
-	return a.undoUnlessJoined("switch the bridge off", func(_ *netif.Namespace, bridge netif.Interface) error {
+	return a.undoUnlessJoined("set the bridge down", func(_ *netif.Namespace, bridge netif.Interface) error {
 		var err error
 		if disabled == "1" {
 			_, err = bridge.SetSetting(ipv6, disabled)
@@ -220,9 +220,10 @@ func (a *attachment) enableMode(mode string, set func(netif.Interface, bool) err
 	if err := set(a.bridge, true); err != nil {
 		return err
 	}
-	return a.undoUnlessJoined("end the "+mode+" of the bridge", func(_ *netif.Namespace, bridge netif.Interface) error {
-		return set(bridge, false)
-	})
+	return a.undoUnlessJoined("disable "+mode+" on the bridge",
+		func(_ *netif.Namespace, bridge netif.Interface) error {
+			return set(bridge, false)
+		})
 }
 
 // setGateways assigns the gateway addresses to the bridge, or to an interface in the VLAN
@@ -244,7 +245,7 @@ func (a *attachment) setGateways(bridge netif.Link) (err error) {
 		return explainAddress(a.config, err)
 	}
 	if !change.Empty() {
-		err = a.undoUnlessJoined("take back the gateway addresses", func(node *netif.Namespace, _ netif.Interface) error {
+		err = a.undoUnlessJoined("remove the gateway addresses", func(node *netif.Namespace, _ netif.Interface) error {
 			return node.Named(a.config.gatewayName()).RevertAddresses(change)
 		})
 	}
@@ -350,9 +351,9 @@ func explainAddress(c Config, err error) error {
 		return err
 	}
 	return &cni.FieldError{Key: "bridge", Value: c.bridge(),
-		Reason: fmt.Sprintf("%s has the address %s, beside which it cannot be the gateway %s",
+		Reason: fmt.Sprintf("%s has the address %s, which conflicts with the gateway %s",
 			c.gatewayName(), conflict.Has, conflict.Wanted),
-		Fix: "remove that address, name another bridge, or set forceAddress to true to have it replaced"}
+		Fix: "remove that address, use another bridge, or set forceAddress to true to replace it"}
 }
 
 // keepBridge marks the bridge as permanent at the end of a successful ADD.
@@ -419,12 +420,13 @@ func (a *attachment) linkMTU(bridge netif.Link) (int, error) {
 	}
 	if !ownBridge(bridge) && wanted > bridge.MTU && !followsPorts(bridge, ports) {
 		return 0, mtuError(wanted,
-			fmt.Sprintf("the bridge %s, which something else created, has only %d bytes", bridge.Name, bridge.MTU), bridge.MTU)
+			fmt.Sprintf("the bridge %s, which this plugin did not create, has an MTU of only %d",
+				bridge.Name, bridge.MTU), bridge.MTU)
 	}
 	for _, port := range ports {
 		if !port.Paired() && wanted > port.MTU {
 			return 0, mtuError(wanted,
-				fmt.Sprintf("%s, a port of the bridge %s, has only %d bytes", port.Name, bridge.Name, port.MTU), port.MTU)
+				fmt.Sprintf("%s, a port of the bridge %s, has an MTU of only %d", port.Name, bridge.Name, port.MTU), port.MTU)
 		}
 	}
 	return wanted, nil
@@ -437,7 +439,7 @@ func followsPorts(bridge netif.Link, ports []netif.Link) bool {
 
 func mtuError(mtu int, reason string, limit int) error {
 	return &cni.FieldError{Key: "mtu", Value: mtu, Reason: reason,
-		Fix: fmt.Sprintf("use at most %d, leave it out, or raise the other", limit)}
+		Fix: fmt.Sprintf("use at most %d, omit it, or raise that interface's MTU", limit)}
 }
 
 // checkBridgeMTU refuses a bridge whose MTU is too small for the container's IPv6 addresses.

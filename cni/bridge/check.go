@@ -34,7 +34,7 @@ func checkNode(a *pair.Attachment, r *cni.Request[Config]) error {
 	case err != nil:
 		return fmt.Errorf("check bridge: %w", err)
 	case !bridge.Up:
-		return fmt.Errorf("bridge %q is switched off", bridge.Name)
+		return fmt.Errorf("bridge %q is down", bridge.Name)
 	case c.PromiscMode && !bridge.Promiscuous:
 		return fmt.Errorf("bridge %q is not in promiscuous mode", bridge.Name)
 	case c.hasVLANs() && !bridge.VLANFiltering:

@@ -50,7 +50,7 @@ func TestCheck(t *testing.T) {
 		}, words: []string{"cni0"}},
 		{rule: "bridge switched off", act: func(t *testing.T, n *node, _ *space) {
 			require.NoError(t, n.Conn.SetDown(n.link(t, "cni0")))
-		}, words: []string{"cni0", "switched off"}},
+		}, words: []string{"cni0", `"cni0" is down`}},
 		{rule: "bridge is another kind of link", act: func(t *testing.T, n *node, _ *space) {
 			require.NoError(t, n.Conn.DelLink(n.link(t, "cni0")))
 			n.addLink(t, "cni0")

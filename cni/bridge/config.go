@@ -133,7 +133,7 @@ func (c Config) Validate() error {
 			Fix: "use up to 15 letters, digits, dots, dashes and underscores, such as " + defaultBridge}
 	}
 
-	return cmp.Or(pair.CheckMTU(c.MTU, "leave it out to use the MTU of the bridge"), c.shared().ValidateReady(),
+	return cmp.Or(pair.CheckMTU(c.MTU, "omit it to use the MTU of the bridge"), c.shared().ValidateReady(),
 		c.IPAM.validate(), pair.CheckBackend(c.IPMasqBackend), pair.CheckRulesDir(c.RulesDir), pair.CheckLink(c.Link),
 		c.validateVLANs(), c.validateModes())
 }
@@ -143,13 +143,13 @@ func (c Config) validateModes() error {
 	switch {
 	case c.PromiscMode && c.HairpinMode:
 		return &cni.FieldError{
-			Key: "promiscMode", Value: true, Reason: "excludes hairpinMode: containers would get frames twice",
+			Key: "promiscMode", Value: true, Reason: "conflicts with hairpinMode: containers would get frames twice",
 			Fix: "set one of them to false",
 		}
 	case c.DisableContainerInterface && c.IPAM.Type != "":
 		return &cni.FieldError{
 			Key: "disableContainerInterface", Value: true,
-			Reason: `excludes "ipam": an interface that is off has no use for addresses`, Fix: "leave one of them out",
+			Reason: `conflicts with "ipam": a disabled interface cannot have IPs`, Fix: "remove one of them",
 		}
 	}
 	return nil
@@ -208,7 +208,7 @@ func (i IPAM) validate() error {
 		return nil
 	}
 	return &cni.FieldError{Key: "ipam.type", Value: i.Type, Reason: "is missing",
-		Fix: `name the IPAM plugin, such as cnikit-ipam, or leave "ipam" out for a link without addresses`}
+		Fix: `set it to an IPAM plugin such as cnikit-ipam, or omit "ipam" for a link without IPs`}
 }
 
 const argsMAC = "MAC" // key of CNI_ARGS
@@ -242,7 +242,7 @@ func requestedMAC(r *cni.Request[Config]) ([6]byte, error) {
 		mac, err := net.ParseMAC(source.value)
 		if reason := macFault(mac, err); reason != "" {
 			bad := &cni.FieldError{Key: source.key, Value: source.value, Reason: reason,
-				Fix: "use one such as 02:00:00:00:00:05, or leave it out for a random one"}
+				Fix: "use one such as 02:00:00:00:00:05, or omit it for a random one"}
 			if source.key == argsMAC {
 				return [6]byte{}, cni.Errorf(cni.CodeInvalidEnvironment, "CNI_ARGS: %w", bad)
 			}

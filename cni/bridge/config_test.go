@@ -97,7 +97,7 @@ func TestValidate(t *testing.T) {
 // their own decoder.
 func TestIPAMType(t *testing.T) {
 	for config, words := range map[string]string{
-		`{"ipam":{"subnet":"10.1.0.0/24"}}`: `ipam.type="": is missing; name the IPAM plugin, such as cnikit-ipam, or leave "ipam" out`,
+		`{"ipam":{"subnet":"10.1.0.0/24"}}`: `ipam.type="": is missing`,
 		`{"ipam":{"type":5}}`:               `ipam.type=5: has the wrong type: want a string`,
 		`{"ipam":"x"}`:                      `ipam="x": has the wrong type: want an object`,
 	} {

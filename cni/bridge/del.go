@@ -57,15 +57,15 @@ func Cleanup(ctx context.Context, name string) error {
 	case err != nil:
 		return err
 	case link.Kind != "bridge":
-		return fmt.Errorf("remove bridge %q: left alone, it is not a bridge but a %s: %w",
+		return fmt.Errorf("remove bridge %q: it is not a bridge but a %s: %w",
 			name, link.Kind, netif.ErrWrongKind)
 	case !ownBridge(link):
-		return fmt.Errorf("remove bridge %q: left alone, it is not marked as created by this plugin", name)
+		return fmt.Errorf("remove bridge %q: refused because it is not marked as created by this plugin", name)
 	}
 
 	gone, err := deleteBridge(node, name)
 	if err == nil && !gone {
-		return fmt.Errorf("remove bridge %q: left alone, containers are attached to it", name)
+		return fmt.Errorf("remove bridge %q: refused because containers are attached to it", name)
 	}
 	return errors.Join(err, pair.RetireRules())
 }

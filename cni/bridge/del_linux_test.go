@@ -462,7 +462,7 @@ func TestCleanup(t *testing.T) {
 	n.addLink(t, "v0")
 	err := cleanUp(n, "v0")
 	require.ErrorIs(t, err, netif.ErrWrongKind)
-	require.ErrorContains(t, err, `"v0": left alone, it is not a bridge but a veth`)
+	require.ErrorContains(t, err, `"v0": it is not a bridge but a veth`)
 	require.NotNil(t, n.link(t, "v0"))
 	require.NotNil(t, n.link(t, "br0"))
 }

@@ -51,6 +51,6 @@ func ExampleConfig_Validate() {
 	}
 	// Output:
 	// <nil>
-	// mtu=42: is not within 68 to 65535 bytes; leave it out to use the MTU of the bridge
-	// promiscMode=true: excludes hairpinMode: containers would get frames twice; set one of them to false
+	// mtu=42: is not within 68 to 65535 bytes; omit it to use the MTU of the bridge
+	// promiscMode=true: conflicts with hairpinMode: containers would get frames twice; set one of them to false
 }

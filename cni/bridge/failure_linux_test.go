@@ -186,7 +186,7 @@ func TestLongNames(t *testing.T) {
 		name[i] = 'n'
 	}
 	_, err := n.add(pod, "eth0", config("name", string(name)))
-	requireCode(t, err, cni.CodeInvalidEnvironment, "CNI_CONTAINERID", "10 bytes too many")
+	requireCode(t, err, cni.CodeInvalidEnvironment, "CNI_CONTAINERID", "10 bytes")
 }
 
 // TestAddEnds holds the lock that every ADD needs.

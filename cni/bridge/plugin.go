@@ -60,10 +60,10 @@ func checkBridge(node *netif.Namespace, c Config) error {
 	case link.Kind != "bridge":
 		return &cni.FieldError{Key: "bridge", Value: c.bridge(),
 			Reason: "the node has an interface of that name which is not a bridge but a " + link.Kind,
-			Fix:    "name another bridge, or remove that interface"}
+			Fix:    "use another bridge, or remove that interface"}
 	case c.hasVLANs() && !link.VLANFiltering && !ownBridge(link):
-		return c.vlanError(fmt.Sprintf("the bridge %s, which something else created, does not filter VLANs", link.Name),
-			fmt.Sprintf("switch that on (ip link set %s type bridge vlan_filtering 1), or name another bridge", link.Name))
+		return c.vlanError(fmt.Sprintf("the bridge %s, which this plugin did not create, does not filter VLANs", link.Name),
+			fmt.Sprintf("enable VLAN filtering (ip link set %s type bridge vlan_filtering 1), or use another bridge", link.Name))
 	}
 	return nil
 }

@@ -60,7 +60,7 @@ func (a *attachment) routeSubnets() error {
 		return err
 	}
 
-	err = a.undoUnlessJoined("take back the routes to the subnets", func(node *netif.Namespace, _ netif.Interface) error {
+	err = a.undoUnlessJoined("remove the routes to the subnets", func(node *netif.Namespace, _ netif.Interface) error {
 		return node.Named(a.config.gatewayName()).DeleteRoutes(missing...)
 	})
 	if err != nil {
@@ -95,7 +95,8 @@ func (a *attachment) routeShadowed() error {
 			return err
 		}
 
-		a.Log.Warn("another bridge has the subnet, and its containers do not reach this one; delete it when they are gone",
+		a.Log.Warn(
+			"another bridge has the same subnet, and its containers cannot reach this one; delete that bridge once it is empty",
 			"bridge", other.Name, "address", addr)
 		a.Undo("remove the route to the container", func(_ context.Context, node *netif.Namespace) error {
 			return node.Named(a.config.gatewayName()).DeleteRoutes(hostRoute(addr))

@@ -35,7 +35,7 @@ func (c Config) portVLANs() []netif.VLAN {
 
 func (c Config) validateVLANs() error {
 	if c.VLAN < 0 || c.VLAN > maxVLAN {
-		return c.vlanError(fmt.Sprintf("is not within 0 to %d", maxVLAN), "leave it out for no VLAN")
+		return c.vlanError(fmt.Sprintf("is not within 0 to %d", maxVLAN), "omit it for no VLAN")
 	}
 	if c.VLAN != 0 && c.gateway() && netif.CheckName(c.gatewayName()) != nil {
 		return c.vlanError(fmt.Sprintf("the gateway needs the interface %s, whose name is too long", c.gatewayName()),
@@ -57,7 +57,7 @@ func (c Config) vlanError(reason, fix string) error {
 func (c Config) explainFiltering(err error) error {
 	if errors.Is(err, errors.ErrUnsupported) {
 		return c.vlanError("the kernel has no VLAN filtering (CONFIG_BRIDGE_VLAN_FILTERING)",
-			"leave it out, or use another kernel")
+			"omit it, or use another kernel")
 	}
 	return err
 }
@@ -83,7 +83,7 @@ func (c Config) parseTrunk() ([]netif.VLAN, error) {
 
 		switch {
 		case (entry.MinID == nil) != (entry.MaxID == nil):
-			bad.Reason = "has one of minID and maxID without the other"
+			bad.Reason = "sets only one of minID and maxID"
 			return nil, bad
 		case entry.MinID != nil && *entry.MinID > *entry.MaxID:
 			bad.Reason = "has a minID greater than its maxID"
@@ -114,7 +114,7 @@ func (c Config) checkVLANs(port netif.Interface) error {
 
 	for _, v := range wanted {
 		if !slices.Contains(has, v) {
-			return fmt.Errorf("the port %q has lost the VLAN %d, or frames of it have a tag that they should not have",
+			return fmt.Errorf("the port %q has lost the VLAN %d, or its tagging differs from the configuration",
 				port.Name(), v.ID)
 		}
 	}

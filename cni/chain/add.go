@@ -82,10 +82,11 @@ func (x run) admit(ctx context.Context) error {
 	x.undoing = true
 	failed := x.detach(ctx, cached)
 	if slices.ContainsFunc(failed, cached.retryable) {
-		return fmt.Errorf("remove the remains of an earlier ADD: %w", joinPluginErrors(failed))
+		return fmt.Errorf("clean up after an earlier ADD: %w", joinPluginErrors(failed))
 	}
 	if len(failed) > 0 { // some plugins refuse every DEL after a failed ADD
-		x.Log.Warn("adding over the remains of an earlier ADD", "attachment", x.call, "error", joinPluginErrors(failed))
+		x.Log.Warn("continuing with ADD despite leftovers of an earlier ADD",
+			"attachment", x.call, "error", joinPluginErrors(failed))
 		return nil
 	}
 	return x.cache().remove(k)

@@ -226,7 +226,7 @@ func TestAddCannotKeepResult(t *testing.T) {
 		k := newKit(t, false, map[string]script{"a": nil, "b": nil})
 		require.NoError(t, os.WriteFile(k.CacheDir, nil, 0o600))
 		_, err := k.Add(t.Context(), l, pod())
-		require.ErrorContains(t, err, "make cache directory")
+		require.ErrorContains(t, err, "cache directory")
 		assert.Empty(t, k.order())
 	})
 	t.Run("found out at the end", func(t *testing.T) {

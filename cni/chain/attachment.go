@@ -140,7 +140,7 @@ func (l *List) call() call { return call{key: key{network: l.Name}} }
 func (c call) checkComplete() error {
 	if c.netns == "" {
 		return &cni.FieldError{
-			Key: "netNS", Value: "", Reason: "is empty", Fix: "give the path of the container's network namespace",
+			Key: "netNS", Value: "", Reason: "is empty", Fix: "set it to the path of the container's network namespace",
 		}
 	}
 	return checkNewIfName(c.key.ifName)
@@ -149,7 +149,7 @@ func (c call) checkComplete() error {
 // checkList validates the fields of a list that are used in paths and requests: a caller could have changed them.
 func checkList(l *List) error {
 	if l == nil || len(l.Plugins) == 0 || len(l.CNIVersions) == 0 {
-		return &cni.FieldError{Key: "list", Reason: "is empty", Fix: "make it with Parse, Load or LoadNetwork"}
+		return &cni.FieldError{Key: "list", Reason: "is empty", Fix: "create it with Parse, Load or LoadNetwork"}
 	}
 	return checkIdentifier("name", l.Name)
 }
@@ -208,7 +208,7 @@ func checkName(key, value string, rule func(string) string, fix string) error {
 func checkNetNS(value string) error {
 	if !utf8.ValidString(value) || strings.ContainsRune(value, 0) {
 		return &cni.FieldError{
-			Key: "netNS", Value: value, Reason: "has a zero byte or is not UTF-8", Fix: "give the path of a namespace",
+			Key: "netNS", Value: value, Reason: "has a zero byte or is not UTF-8", Fix: "set it to the path of a namespace",
 		}
 	}
 	return nil
@@ -221,7 +221,7 @@ func checkArgs(args cni.Args) error {
 		err = errors.New("an argument is not UTF-8")
 	}
 	if err != nil {
-		return fmt.Errorf("args: %w; hand such a value over as a capability", err)
+		return fmt.Errorf("args: %w; pass such a value as a capability argument", err)
 	}
 	return nil
 }

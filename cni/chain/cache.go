@@ -158,7 +158,7 @@ func readRecord(path string) (*record, error) {
 		return nil, fmt.Errorf("%w: %w", ErrDamaged, err)
 	}
 	if r.Version != recordVersion {
-		return nil, fmt.Errorf("%w: its format is %d, known is %d", ErrDamaged, r.Version, recordVersion)
+		return nil, fmt.Errorf("%w: its format is %d, but only %d is supported", ErrDamaged, r.Version, recordVersion)
 	}
 
 	if r.Args != "" {

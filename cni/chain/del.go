@@ -101,7 +101,7 @@ func (x run) detach(ctx context.Context, cached *record) []*PluginError {
 		}
 	}
 
-	x.Log.Warn("the configuration of the ADD no longer works, deleting with the current one",
+	x.Log.Warn("DEL failed with the configuration cached at ADD, retrying with the current one",
 		"attachment", x.call, "error", joinPluginErrors(failed))
 	return delAll(x)
 }

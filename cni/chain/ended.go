@@ -93,10 +93,10 @@ func (x run) deleteIfEnded(ctx context.Context, cached *record) error {
 
 	x.call = call{key: k}.fillFromCache(cached)
 	x.BestEffortDel = true
-	x.Log.Warn("deleting an attachment whose network namespace has ended", "attachment", x.call, "netns", x.call.netns)
+	x.Log.Warn("deleting an attachment whose network namespace is gone", "attachment", x.call, "netns", x.call.netns)
 	x.call.netns = "" // the path may lead to another namespace
 	if err := x.del(ctx, cached); err != nil {
-		return fmt.Errorf("delete %s, whose network namespace has ended: %w", k, err)
+		return fmt.Errorf("delete %s, whose network namespace is gone: %w", k, err)
 	}
 	return nil
 }

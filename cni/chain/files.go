@@ -90,7 +90,7 @@ func readFile(path string) ([]byte, error) {
 
 func makeDir(dir string) error {
 	if err := disk.MakeDir(dir, 0o700); err != nil {
-		return fmt.Errorf("make cache directory: %w", err)
+		return fmt.Errorf("create cache directory: %w", err)
 	}
 	return nil
 }

@@ -46,7 +46,7 @@ func (r Runner) GCFunc(ctx context.Context, l *List, valid func(context.Context)
 		return fmt.Errorf("collect garbage: %w", err)
 	}
 	if valid == nil {
-		return errors.New("collect garbage: valid is nil; give a function that lists the attachments in use")
+		return errors.New("collect garbage: valid is nil; pass a function that lists the attachments in use")
 	}
 	if l.DisableGC {
 		return nil

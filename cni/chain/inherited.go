@@ -99,7 +99,8 @@ func readLibcni(path string) (*record, error) {
 	case f.Kind == "":
 		f.Result = data
 	case f.Kind != "cniCacheV1":
-		return nil, fmt.Errorf("%w: %s: its format is %q, known is cniCacheV1", ErrDamaged, path, document.Short(f.Kind))
+		return nil, fmt.Errorf("%w: %s: its format is %q, but only cniCacheV1 is supported",
+			ErrDamaged, path, document.Short(f.Kind))
 	}
 
 	result, _ := ordered.Parse(f.Result) // checked when it is used

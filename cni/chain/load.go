@@ -128,7 +128,7 @@ func notFound(dir, name string, unclear []error) error {
 func networkName(data []byte) (string, error) {
 	text, err := document.Parse(data)
 	if err == nil {
-		err = missing("name", "name the network")
+		err = missing("name", "specify the network name")
 	}
 	o, _ := ordered.Parse(text) // err already reports a syntax error
 	return o.Text("name"), err

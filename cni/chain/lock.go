@@ -89,18 +89,18 @@ type locks struct {
 func (l *locks) lockShared(ctx context.Context, scope, containerID string) (err error) {
 	name := containerPrefix + shortName(containerID+"@"+scope)
 	if l.container, err = flock.Lock(ctx, lockPause, l.opener(name)); err != nil {
-		return fmt.Errorf("exclude other operations on container %s: %w", containerID, err)
+		return fmt.Errorf("lock container %s: %w", containerID, err)
 	}
 
 	gate, err := flock.RLock(ctx, lockPause, l.opener(scope+".gate"))
 	if err != nil {
-		return fmt.Errorf("exclude GC: %w", err)
+		return fmt.Errorf("acquire the lock that blocks GC: %w", err)
 	}
 	defer flock.Unlock(gate)
 
 	work, err := flock.RLock(ctx, lockPause, l.opener(scope+".work"))
 	if err != nil {
-		return fmt.Errorf("exclude GC: %w", err)
+		return fmt.Errorf("acquire the lock that blocks GC: %w", err)
 	}
 	l.files = append(l.files, work)
 	return nil
@@ -111,7 +111,7 @@ func (l *locks) lockExclusive(ctx context.Context, scope string) error {
 	for _, name := range []string{scope + ".gate", scope + ".work"} {
 		f, err := flock.Lock(ctx, lockPause, l.opener(name))
 		if err != nil {
-			return fmt.Errorf("exclude other operations: %w", err)
+			return fmt.Errorf("acquire the exclusive lock: %w", err)
 		}
 		l.files = append(l.files, f)
 	}

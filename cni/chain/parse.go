@@ -105,7 +105,7 @@ func (p parser) list(o ordered.Object) *List {
 	o = p.checkKeys(o, single)
 
 	l := &List{
-		Name:                   p.name(o, "name", "name the network", checkIdentifier),
+		Name:                   p.name(o, "name", "specify the network name", checkIdentifier),
 		CNIVersions:            p.versions(o),
 		DisableCheck:           p.flag(o, "disableCheck"),
 		DisableGC:              p.flag(o, "disableGC"),
@@ -228,7 +228,7 @@ func (p parser) plugins(o ordered.Object) []Plugin {
 	}
 	if len(entries) == 0 {
 		p.check(&cni.FieldError{
-			Key: "plugins", Value: []string{}, Reason: "is empty", Fix: "list at least one plugin, or leave the key out",
+			Key: "plugins", Value: []string{}, Reason: "is empty", Fix: "list at least one plugin, or omit the key",
 		}, "plugins")
 	}
 
@@ -252,7 +252,7 @@ func (p parser) plugin(config ordered.Object) Plugin {
 		if m.Key == "runtimeConfig" || m.Key == "prevResult" || strings.HasPrefix(strings.ToLower(m.Key), reservedPrefix) {
 			p.warn(&cni.FieldError{
 				Key: document.Short(written), Value: m.Value,
-				Reason: "belongs to the runtime and does not reach the plugin", Fix: "remove it",
+				Reason: "is reserved for the runtime and is not passed to the plugin", Fix: "remove it",
 			}, written)
 		} else if earlier, ok := spelled[m.Key]; ok && earlier != written { // exact duplicates are reported elsewhere
 			p.check(givenTwice(m.Key, m.Value), written)
@@ -260,7 +260,8 @@ func (p parser) plugin(config ordered.Object) Plugin {
 		spelled[m.Key] = written
 	}
 
-	plugin := Plugin{Type: p.name(o, "type", "name the plugin's executable", checkPluginType), config: config}
+	plugin := Plugin{Type: p.name(o, "type", "set it to the name of the plugin's executable",
+		checkPluginType), config: config}
 	ipam, _ := ordered.Parse(o.Get("ipam")) // the plugin validates other forms
 	if name := ipam.Fold("type").Text("type"); name != "" {
 		p.check(checkPluginType("ipam.type", name), "ipam", "type")

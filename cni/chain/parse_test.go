@@ -80,7 +80,7 @@ func TestParseRefuses(t *testing.T) {
 			"{\n  \"name\": \"n\",\n}",
 			"line 3, column 1: invalid character '}' looking for beginning of object key string; remove the comma before it",
 		},
-		"no name": {`{` + plugins + `}`, `name="": is missing; name the network`},
+		"no name": {`{` + plugins + `}`, `name="": is missing`},
 		"a misspelled name": {
 			`{"Name":"n",` + plugins + `}`, `Name="n": is not a key of a network configuration; spell it name`,
 		},
@@ -117,7 +117,7 @@ func TestParseRefuses(t *testing.T) {
 		"an object as list":     {`{"name":"n","plugins":{"type":"p"}}`, `plugins={"type":"p"}: is an object; write a list`},
 		"a plugin that is null": {`{"name":"n","plugins":[null]}`, `plugins[0]: decode JSON: found null`},
 		"no type": {
-			`{"name":"n","plugins":[{"type":"p"},{"x":1}]}`, `plugins[1]: type="": is missing; name the plugin's executable`,
+			`{"name":"n","plugins":[{"type":"p"},{"x":1}]}`, `plugins[1]: type="": is missing`,
 		},
 		"a type with a path": {
 			`{"name":"n","plugins":[{"type":"../../bin/sh"}]}`,

@@ -89,7 +89,7 @@ func encodeCapabilities(capabilities map[string]any) (map[string]json.RawMessage
 		if err != nil {
 			return nil, &cni.FieldError{
 				Key: "capabilities." + name, Value: fmt.Sprintf("%T", value), Reason: "cannot be encoded: " + err.Error(),
-				Fix: "give a value that JSON can hold",
+				Fix: "use a value that can be encoded as JSON",
 			}
 		}
 		encoded[name] = raw

@@ -274,7 +274,7 @@ func (x run) check(ctx context.Context) error {
 	case x.list.DisableCheck:
 		return nil
 	case !atLeast(version, versionWithCheck):
-		return fmt.Errorf("check attachment: network %s: version %s has no CHECK, it came with %s: %w",
+		return fmt.Errorf("check attachment: network %s: version %s has no CHECK, which was added in %s: %w",
 			x.list.Name, version, versionWithCheck, errors.ErrUnsupported)
 	case err != nil:
 		return fmt.Errorf("check attachment: %w", err)
@@ -298,7 +298,7 @@ func (x run) check(ctx context.Context) error {
 // does. Status does not wait for other operations, and an ADD may still be run after it has failed.
 func (r Runner) Status(ctx context.Context, l *List) error {
 	if err := checkList(l); err != nil {
-		return fmt.Errorf("ask for status: %w", err)
+		return fmt.Errorf("query status: %w", err)
 	}
 
 	x := r.run(l, l.call())

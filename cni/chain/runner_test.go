@@ -135,7 +135,7 @@ func TestNames(t *testing.T) {
 		"namespace/zero byte": {func(a *Attachment) { a.NetNS = "/run/\x00" }, "has a zero byte"},
 		"args/semicolon": {func(a *Attachment) {
 			a.Args = cni.Args{{Key: "K", Value: "a;IP=1.2.3.4"}}
-		}, "hand such a value over as a capability"},
+		}, "capability"},
 		"args/key": {func(a *Attachment) { a.Args = cni.Args{{Key: "K=", Value: "a"}} }, "args: "},
 		"capabilities/encoding": {func(a *Attachment) {
 			a.Capabilities = map[string]any{"x": func() {}}
@@ -154,7 +154,7 @@ func TestNames(t *testing.T) {
 		})
 	}
 	for name, want := range map[string]string{
-		"eth%d": "contains '%'", "all": "stands for many interfaces", "default": "stands for many interfaces",
+		"eth%d": "contains '%'", "all": "is reserved", "default": "is reserved",
 	} {
 		t.Run("add/cannot make "+name, func(t *testing.T) {
 			k := newKit(t, false, map[string]script{"a": nil})

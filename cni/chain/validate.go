@@ -149,7 +149,7 @@ func (s source) checkSiblingFiles(l *List) (dropIns []source) {
 		data, _ := document.ReadFile(other, maxConfig)
 		if name, _ := networkName(data); name == l.Name && other != filepath.Clean(s.file) {
 			s.warn(&cni.FieldError{
-				Key: "name", Value: name, Reason: "is also the name in " + other, Fix: "give each network its own name",
+				Key: "name", Value: name, Reason: "is also the network name in " + other, Fix: "give each network its own name",
 			}, "name")
 		}
 	}

@@ -36,7 +36,7 @@ func TestValidate(t *testing.T) {
 				"a:5:51: error: k=2: the key is given twice", "a:6:3: error: plugins[1]: decode JSON: found null",
 				`a:7:3: error: plugins[2]: type="": is missing`,
 				"a:7:21: error: plugins[2]: capabilities.a.b=1", "a:7:31: error: plugins[2]: capabilities.mac",
-				"a:7:46: warning: plugins[2]: runtimeConfig={}: belongs to the runtime",
+				"a:7:46: warning: plugins[2]: runtimeConfig={}: is reserved",
 				"a:7:75: error: m=1: the key is given twice",
 			},
 		},
@@ -47,7 +47,7 @@ func TestValidate(t *testing.T) {
 			},
 			plugins: map[string]script{},
 			want: []string{
-				`a:1:23: warning: name="net": is also the name in b.conf`, "net/1.conf:1:2: error: invalid character",
+				`a:1:23: warning: name="net": is also the network name in b.conf`, "net/1.conf:1:2: error: invalid character",
 				"net/2.conf:1:2: error: type=7", `net/3.conf:1:3: error: execute plugin "absent": plugin not found`,
 			},
 		},

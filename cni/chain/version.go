@@ -152,7 +152,7 @@ func (x run) versions(ctx context.Context, plugin string) ([]string, error) {
 		err = writeFile(path, data)
 	}
 	if err != nil {
-		x.Log.Warn("cannot store the answer to VERSION", "plugin", plugin, "error", err)
+		x.Log.Warn("cannot cache the plugin's VERSION response", "plugin", plugin, "error", err)
 	}
 	return versions, nil
 }

@@ -78,7 +78,7 @@ func TestAnotherPluginOfAKnownType(t *testing.T) {
 	require.NoError(t, err)
 	require.Len(t, verdicts(r, cnitest.Kept), 2, "%+v", r.Outcomes)
 	require.Contains(t, r.Notes,
-		"the plugin refuses the key ipMasq, which the configuration has by default: it is examined without")
+		"the plugin refuses the key ipMasq of the default configuration, so it is tested without that key")
 }
 
 // TestBrokenPlugins checks that each fault is found by its own cases, and at full size not by any other case. By

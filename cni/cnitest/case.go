@@ -291,7 +291,7 @@ func (x *suite) unmet(need string) string {
 		}
 	case "no delegate":
 		if len(delegates) > 0 {
-			return fmt.Sprintf("the plugin delegates to %v, which takes CNI_PATH", delegates)
+			return fmt.Sprintf("the plugin delegates to %v, which requires CNI_PATH", delegates)
 		}
 	case "range": // host-local ranges that a case can replace, or an IPAM plugin's own pool
 		if !x.hostLocal() && x.target.Profile != ProfileIPAM {
@@ -304,14 +304,14 @@ func (x *suite) unmet(need string) string {
 		}
 	default:
 		feature := map[string]string{
-			"0.3.0": "lists in a result are", "0.4.0": "CHECK is", "1.1.0": "STATUS and GC are",
+			"0.3.0": "lists in a result need", "0.4.0": "CHECK needs", "1.1.0": "STATUS and GC need",
 		}[need]
 		switch {
 		case x.version >= need:
 		case newest(x.versions) < need:
 			return x.unsupportedVersion(need)
 		default:
-			return fmt.Sprintf("%s there since version %s, and the requests have %s%s",
+			return fmt.Sprintf("%s CNI %s or later, but the requests use %s%s",
 				feature, need, x.version, x.versionReason)
 		}
 	}
@@ -322,7 +322,7 @@ func (x *suite) unmet(need string) string {
 func (x *suite) unsupportedVersion(version string) string {
 	switch {
 	case !slices.Contains(x.versions, version):
-		return fmt.Sprintf("the plugin does not speak version %s, only %v", version, x.versions)
+		return fmt.Sprintf("the plugin does not support version %s, only %v", version, x.versions)
 	case x.limit.below(version):
 		return x.limit.String()
 	}

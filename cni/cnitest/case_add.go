@@ -42,7 +42,7 @@ func addUp(p *caseEnv) {
 
 	for _, name := range host.linksNotIn(p.inventory(p.node)) {
 		if !strings.Contains(string(p.config.encode()), strconv.Quote(name)) {
-			p.fault("ADD takes %s away from the host, whose own interface it is and which the configuration does not name", name)
+			p.fault("ADD removes the host's own interface %s, which the configuration does not mention", name)
 		}
 	}
 }
@@ -57,7 +57,7 @@ func addReachable(p *caseEnv) {
 	}
 	p.onInterface(a, func(_ *nl.Conn, link netlink.Link) error {
 		if kind := link.Type(); kind == "dummy" || kind == "tuntap" {
-			p.skip("%s is of the kind %s, which no packet reaches from outside", a.ifname, kind)
+			p.skip("%s is a %s interface, which cannot be reached from outside", a.ifname, kind)
 		}
 		return nil
 	})
@@ -101,7 +101,7 @@ func (p *caseEnv) expectForwarding(addr netip.Addr) {
 	if err := p.pingWithRetries(p.attached().ns, Ping{To: addr}); err != nil {
 		p.advice = "Enable forwarding in ADD. If an agent does that, " +
 			"examine the plugin with -setup 'sysctl net.ipv4.ip_forward=1' (Target.Setup)."
-		p.fault("the node reaches %s, but it does not forward, and another container does not reach it: %v", addr, err)
+		p.fault("the node reaches %s, but forwarding is off, so another container cannot: %v", addr, err)
 	}
 }
 
@@ -125,10 +125,10 @@ func addExisting(p *caseEnv) {
 	before := p.snapshot(a)
 
 	if got := p.add(a); got.exit == 0 {
-		p.broken("the container has an interface %s already, and ADD: %s", a.ifname, got)
+		p.broken("ADD when the container already has an interface %s: %s", a.ifname, got)
 	}
 	p.mustNotDiffer(p.removedSince(before, a),
-		"the container has an interface %s already; ADD fails, and takes away", a.ifname)
+		"the container already has an interface %s; ADD fails, but removes", a.ifname)
 }
 
 // addRepeated checks that a second ADD of an attachment leaves the first intact. The second ADD itself may fail.
@@ -138,7 +138,7 @@ func addRepeated(p *caseEnv) {
 	first := *a
 
 	got := p.add(a)
-	p.mustNotDiffer(p.removedSince(before, a), "the second ADD (%s) takes from the first attachment", got)
+	p.mustNotDiffer(p.removedSince(before, a), "the second ADD (%s) removes state from the first attachment", got)
 
 	if p.version < "0.4.0" {
 		return
@@ -262,7 +262,7 @@ func (p *caseEnv) lostFromPrevious(a *attachment) string {
 	}
 	previous, err := cni.ParseResult(a.previous.encode(), a.version)
 	if err != nil {
-		p.skip("the result of the plugin before cannot be read: %v", err)
+		p.skip("cannot parse the previous plugin's result: %v", err)
 	}
 
 	// A plugin may drop a route from the result if it has also removed it from the container.
@@ -270,7 +270,7 @@ func (p *caseEnv) lostFromPrevious(a *attachment) string {
 	previous.Routes = slices.DeleteFunc(previous.Routes, func(r cni.Route) bool { return len(inside.routesLike(r)) == 0 })
 
 	if lost := missingEntries(previous, a.parsed); len(lost) > 0 {
-		return fmt.Sprintf("prevResult has %s, the result has not: %s", strings.Join(lost, ", "), a.parsed)
+		return fmt.Sprintf("prevResult has %s, but the result does not: %s", strings.Join(lost, ", "), a.parsed)
 	}
 	return ""
 }
@@ -280,7 +280,7 @@ func chainingKeeps(p *caseEnv) { p.keepsPrevious(p.attached()) }
 // chainingBehind runs the plugin after one that created another interface, and checks that it keeps that prevResult.
 func chainingBehind(p *caseEnv) {
 	if p.version < "0.3.0" {
-		p.skip("chaining is there since version 0.3.0")
+		p.skip("chaining needs CNI 0.3.0 or later")
 	}
 
 	p.oneDefaultRoute() // it belongs to the previous plugin
@@ -293,7 +293,7 @@ func chainingBehind(p *caseEnv) {
 
 	if got := p.add(a); !got.succeeded() || a.parsed == nil {
 		p.attached() // skips the case if the usual ADD fails, too
-		p.broken("ADD with the prevResult of a plugin that made net0: %s", got)
+		p.broken("ADD with the prevResult of a plugin that created net0: %s", got)
 	}
 	p.keepsPrevious(a)
 }

@@ -73,7 +73,7 @@ func checkChangedByOthers(p *caseEnv) {
 	p.onInterface(a, func(c *nl.Conn, link netlink.Link) error {
 		err := c.AddRoute(&netlink.Route{LinkIndex: link.Attrs().Index, Dst: inet.IPNet(otherNetwork), Scope: linkScope})
 		if errors.Is(err, nl.ErrExists) {
-			return fmt.Errorf("the kit adds a route to %s in place of a later plugin, and ADD has added one, too: "+
+			return fmt.Errorf("the suite simulates a later plugin by adding a route to %s, but ADD already added one: "+
 				"use another prefix in the plugin's configuration (%w)", otherNetwork, err)
 		}
 		return err
@@ -129,7 +129,7 @@ func (p *caseEnv) onInterface(a *attachment, change func(*nl.Conn, netlink.Link)
 		return change(c, link)
 	})
 	if errors.Is(err, nl.ErrNotFound) || errors.Is(err, syscall.ENETDOWN) {
-		reason := fmt.Sprintf("needs %s in the container, and up: %v", a.ifname, err)
+		reason := fmt.Sprintf("needs %s to exist and be up in the container: %v", a.ifname, err)
 		p.skipIfReported(abort{reason: reason}, "add/creates-interface", "add/interface-up", "results/addresses")
 		p.skip("%s", reason) // a chained plugin has replaced it, and its result says so
 	}
@@ -139,7 +139,7 @@ func (p *caseEnv) onInterface(a *attachment, change func(*nl.Conn, netlink.Link)
 // mustNotice reports a CHECK that succeeds.
 func (p *caseEnv) mustNotice(a *attachment, what string) {
 	if got := p.check(a); got.exit == 0 {
-		p.broken("%s, and CHECK: %s", what, got)
+		p.broken("%s, but CHECK does not fail: %s", what, got)
 	}
 }
 
@@ -220,7 +220,7 @@ func checkRouteGone(p *caseEnv) {
 	dst := made[0].Dst
 	routes := p.inventory(a.ns).routesLike(made[0])
 	if len(routes) == 0 {
-		p.blocked(fmt.Sprintf("the route to %s of the result is not there", dst), "results/routes")
+		p.blocked(fmt.Sprintf("the result's route to %s does not exist", dst), "results/routes")
 	}
 
 	for _, route := range routes {
@@ -248,7 +248,7 @@ func checkExpectation(p *caseEnv) {
 		}
 	}
 
-	p.expectFailure(fmt.Sprintf("prevResult lists for %s the address %s, which it does not have, and CHECK",
+	p.expectFailure(fmt.Sprintf("CHECK when prevResult claims that %s has the unassigned address %s",
 		a.ifname, other), r)
 }
 
@@ -260,7 +260,7 @@ func checkRulesGone(p *caseEnv) {
 	p.needAdd(a)
 	p.needSuccess(p.check(a))
 	if !strings.Contains(before.Diff(p.snapshot()), "+ node: nft rule ") {
-		p.skip("ADD adds no rule that nf_tables shows")
+		p.skip("ADD adds no nftables rule")
 	}
 
 	p.must(nft.Flush(p.node.ns))
@@ -288,7 +288,8 @@ func checkSettingsUndone(p *caseEnv) {
 	for path := range changed {
 		p.must(a.ns.Do(func() error { return os.WriteFile(path, []byte(before[path]), 0) }))
 	}
-	p.mustNotice(a, strings.Join(slices.Sorted(maps.Keys(changed)), ", ")+" in the container is as before ADD")
+	p.mustNotice(a,
+		strings.Join(slices.Sorted(maps.Keys(changed)), ", ")+" in the container is reset to its value before ADD")
 }
 
 func checkReservationGone(p *caseEnv) {

@@ -49,7 +49,7 @@ func (p *caseEnv) allSucceeded(what string, replies []reply, diagnose func()) {
 	if len(failed) > 0 {
 		diagnose()
 		p.claimFailure(failed[0])
-		p.fault("%d of %d %s at once fail, the first: %s", len(failed), len(replies), what, failed[0])
+		p.fault("%d of %d concurrent %s fail; first failure: %s", len(failed), len(replies), what, failed[0])
 	}
 }
 
@@ -60,8 +60,8 @@ func concurrencyAdd(p *caseEnv) {
 		p.onNewNode("single", func(q *caseEnv) {
 			q.attached()
 			if !q.add(q.container()).succeeded() {
-				p.note("the ADD of a second container fails; if the network has room for only one, " +
-					"examine it with -single (Target.Single)")
+				p.note(
+					"the ADD of a second container fails; if the network supports only one, examine it with -single (Target.Single)")
 			}
 		})
 	})
@@ -88,7 +88,7 @@ func (p *caseEnv) expectDistinct(all []*attachment) {
 		switch given := owners[addr]; {
 		case len(given) == 1:
 		case len(given) == len(all) && !p.hostLocal() && p.isConfigured(addr):
-			p.skip("the configuration gives %s to all containers: whether one is given twice cannot be seen", addr)
+			p.skip("the configuration assigns %s to all containers, so duplicate IPs cannot be detected", addr)
 		default:
 			p.fault("%s was given to %s", addr, strings.Join(given, " and to "))
 		}
@@ -185,5 +185,5 @@ func concurrencyDelOfOne(p *caseEnv) {
 
 	p.allSucceeded("DELs of one attachment",
 		p.runAtOnce(p.requestsFor(cni.CommandDel, []*attachment{a, a, a, a})), p.needRepeatedDEL)
-	p.nothingLeftByDEL("after DELs of one attachment at once", before, a, bystander)
+	p.nothingLeftByDEL("after concurrent DELs of one attachment", before, a, bystander)
 }

@@ -54,7 +54,7 @@ func (p *caseEnv) needReturned(moved State) {
 	if diff != "" {
 		p.skipIfReported(abort{reason: "needs a DEL that returns the link that ADD has moved"}, "del/leaves-nothing")
 	}
-	p.mustNotDiffer(diff, "ADD takes a link from the node, and DEL does not return it as it was (- before, + after)")
+	p.mustNotDiffer(diff, "ADD moves a link from the node, but DEL does not restore it (- before, + after)")
 }
 
 func delLeavesNothing(p *caseEnv) {
@@ -72,7 +72,7 @@ func delRepeated(p *caseEnv) {
 }
 
 func delNeverAdded(p *caseEnv) {
-	p.expectSuccess("DEL without an ADD before", p.withoutPrevious(p.container()))
+	p.expectSuccess("DEL without a prior ADD", p.withoutPrevious(p.container()))
 }
 
 func delNoPreviousResult(p *caseEnv) {
@@ -93,7 +93,7 @@ func delOneOfTwo(p *caseEnv) {
 	second := p.secondInterface(first)
 	p.mayRefuse(p.add(second), "a second interface in the same container")
 	p.mustSucceed(p.del(second), "DEL of the second interface, while the first is there")
-	p.mustNotDiffer(p.lostSince(before, first), "DEL of the second interface of a container takes away from the first")
+	p.mustNotDiffer(p.lostSince(before, first), "DEL of the second interface of a container removes state from the first")
 }
 
 // delGone removes the container's namespace, then runs DEL without CNI_NETNS.
@@ -131,7 +131,7 @@ func (p *caseEnv) baselineOutside(a *attachment) (bystander *attachment, before 
 // there.
 func (p *caseEnv) needOutside(before State, a *attachment, containers ...*attachment) {
 	if len(p.describeLeftovers(before, a, p.snapshot(containers...))) == 0 {
-		p.skip("ADD makes nothing that outlives the namespace")
+		p.skip("ADD creates nothing that outlives the namespace")
 	}
 }
 

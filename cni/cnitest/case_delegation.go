@@ -83,7 +83,7 @@ func delegationResult(p *caseEnv) {
 
 	covers := func(r netlink.Route) bool { return destination(r).Contains(dst.Addr()) } // a default route will do
 	if !slices.ContainsFunc(p.inventory(a.ns).routes, covers) {
-		p.fault("the delegate gave a route to %s, and no route of the container leads there", dst)
+		p.fault("the delegate returned a route to %s, but the container has no route that covers it", dst)
 	}
 }
 
@@ -105,10 +105,10 @@ func (p *caseEnv) expectApplied(a *attachment, addresses ...string) {
 	for _, address := range addresses {
 		addr := netip.MustParsePrefix(address).Addr()
 		if !slices.Contains(a.addresses(), addr) {
-			p.fault("the delegate gave %s, and the result is %s", address, a.parsed)
+			p.fault("the delegate returned %s, but the result is %s", address, a.parsed)
 		}
 		if !slices.ContainsFunc(there, func(have netip.Prefix) bool { return have.Addr() == addr }) {
-			p.fault("the delegate gave %s, and %s has %v", address, a.ifname, there)
+			p.fault("the delegate returned %s, but %s has %v", address, a.ifname, there)
 		}
 	}
 }
@@ -124,7 +124,7 @@ func delegationStderr(p *caseEnv) {
 	} {
 		p.scriptDelegate(map[cni.Command]Reply{cni.CommandAdd: c.reply})
 		if got := p.add(p.container()); !strings.Contains(string(got.stderr), strings.TrimSpace(delegateStderr)) {
-			p.fault("the delegate %s and writes %q to standard error, and the plugin %q",
+			p.fault("the delegate %s and writes %q to standard error, but the plugin's standard error is %q",
 				c.ends, delegateStderr, shortened(string(got.stderr)))
 		}
 	}
@@ -193,7 +193,7 @@ func delegationFails(command cni.Command) func(*caseEnv) {
 		}
 		switch {
 		case got.exit == 0:
-			p.broken("the delegate's %s fails with %q, and the plugin's: %s", command, delegateErrorMsg, got)
+			p.broken("the delegate's %s fails with %q, but the plugin answers: %s", command, delegateErrorMsg, got)
 		case !strings.Contains(got.errorText(), delegateErrorMsg):
 			p.broken("the delegate's %s fails with %q, and the error does not contain it: %s", command, delegateErrorMsg, got)
 		}
@@ -203,7 +203,7 @@ func delegationFails(command cni.Command) func(*caseEnv) {
 func delegationAddErrorDel(p *caseEnv) {
 	s := p.needDelegate(map[cni.Command]Reply{cni.CommandAdd: p.failureReply()})
 	if got := p.add(p.container()); got.exit == 0 {
-		p.blocked("needs an ADD that fails with its delegate", "delegation/add-error")
+		p.blocked("needs an ADD that fails when its delegate fails", "delegation/add-error")
 	}
 	if len(p.calls(s, cni.CommandDel)) == 0 {
 		p.broken("the delegate's ADD failed; %s", p.describeCalls(s))
@@ -226,7 +226,7 @@ func (p *caseEnv) scriptLateFailure() *Scripted {
 func (p *caseEnv) failLate(a *attachment) reply {
 	got := p.add(a)
 	if got.exit == 0 {
-		p.skip("needs an ADD that fails after its delegate; with routes that the kernel refuses it succeeds")
+		p.skip("needs an ADD that fails after calling its delegate, but it succeeds even with routes that the kernel rejects")
 	}
 	return got
 }
@@ -240,7 +240,7 @@ func delegationUndo(p *caseEnv) {
 		p.skip("needs an ADD that calls its delegate before it fails: %s", got)
 	}
 	if len(p.calls(s, cni.CommandDel)) == 0 {
-		p.broken("the delegate gave an address, then ADD failed (%s); %s", got, p.describeCalls(s))
+		p.broken("the delegate returned an address, then ADD failed (%s); %s", got, p.describeCalls(s))
 	}
 }
 

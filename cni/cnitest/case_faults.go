@@ -24,8 +24,8 @@ func (p *caseEnv) noNamespaces() []noNamespace {
 		p.must(os.Symlink("/proc/0/ns/net", lost))
 	}
 	return []noNamespace{
-		{"leads nowhere", filepath.Join(p.caseDir, "nowhere")},
-		{"is a link that leads nowhere", lost},
+		{"does not exist", filepath.Join(p.caseDir, "nowhere")},
+		{"is a dangling symlink", lost},
 		{"is a plain file", p.emptyFile("plain")},
 		{"is a directory", p.directory("directory")},
 	}
@@ -34,7 +34,7 @@ func (p *caseEnv) noNamespaces() []noNamespace {
 func addWithoutNamespace(p *caseEnv) {
 	p.attached()
 	for _, no := range p.noNamespaces() {
-		p.expectFailure("CNI_NETNS "+no.what+", and ADD", p.newAddRequest("CNI_NETNS="+no.path))
+		p.expectFailure("ADD when CNI_NETNS "+no.what, p.newAddRequest("CNI_NETNS="+no.path))
 	}
 }
 
@@ -46,7 +46,7 @@ func addWithoutNamespaceLeavesNothing(p *caseEnv) {
 		if got := p.do(p.request(cni.CommandAdd, a).with("CNI_NETNS=" + no.path)); got.exit == 0 {
 			p.blocked("needs an ADD that fails if CNI_NETNS "+no.what, "faults/no-namespace")
 		}
-		p.nothingLeft(fmt.Sprintf("CNI_NETNS %s, and ADD failed", no.what), before, a, bystander)
+		p.nothingLeft(fmt.Sprintf("after ADD failed because CNI_NETNS %s", no.what), before, a, bystander)
 	}
 }
 
@@ -66,7 +66,7 @@ func (p *caseEnv) loseNamespace(no noNamespace) {
 	p.removeNetns(a)
 	if got := p.do(r); !got.succeeded() {
 		p.claimFailure(got)
-		p.fault("CNI_NETNS %s, and DEL: %s", no.what, got)
+		p.fault("DEL when CNI_NETNS %s: %s", no.what, got)
 		return
 	}
 	p.nothingLeftByDEL(fmt.Sprintf("CNI_NETNS %s, and DEL succeeded", no.what), before, a, bystander)
@@ -78,7 +78,7 @@ func hostNamespace(p *caseEnv) {
 	a.ifname = "pod0" // the host does not have this name
 	before := p.snapshot(bystander)
 
-	p.expectFailure("CNI_NETNS is the host's own namespace, and ADD",
+	p.expectFailure("ADD when CNI_NETNS is the host's own namespace",
 		p.request(cni.CommandAdd, a).with("CNI_NETNS="+p.node.Path()))
 	p.nothingLeft("ADD with the host's own namespace", before, a, bystander)
 }
@@ -101,7 +101,7 @@ func recycledNamespace(p *caseEnv) {
 
 	got := p.do(r)
 	p.mustNotDiffer(p.changedLines(before, other.ns.name+":", other),
-		"CNI_NETNS leads to the namespace of another container by now; DEL (%s) changes it", got)
+		"CNI_NETNS now refers to another container's namespace; DEL (%s) changes it", got)
 }
 
 // changedLines returns the lines that contain word in the diff against an earlier state. It returns "" if they are all
@@ -120,7 +120,7 @@ func interfaceRemoved(p *caseEnv) {
 	p.needAdd(a)
 
 	p.onInterface(a, (*nl.Conn).DelLink)
-	p.mustSucceed(p.del(a), "the interface %s was removed, and DEL", a.ifname)
+	p.mustSucceed(p.del(a), "DEL after the interface %s was removed", a.ifname)
 	p.nothingLeftByDEL("the interface was removed, and DEL succeeded", before, a, bystander)
 }
 
@@ -139,7 +139,7 @@ func interfaceRenamed(p *caseEnv) {
 		return c.SetUp(link)
 	})
 
-	p.mustSucceed(p.del(a), "the interface %s was renamed, and DEL", a.ifname)
+	p.mustSucceed(p.del(a), "DEL after the interface %s was renamed", a.ifname)
 	p.nothingLeftByDEL("the interface was renamed, and DEL succeeded", before, a, bystander, a)
 }
 
@@ -151,7 +151,7 @@ func hostInterfacesRemoved(p *caseEnv) {
 
 	removed := p.inventory(p.node).linksNotIn(before)
 	if len(removed) == 0 {
-		p.skip("ADD makes no interface on the host")
+		p.skip("ADD creates no interface on the host")
 	}
 
 	for _, name := range removed {
@@ -160,8 +160,8 @@ func hostInterfacesRemoved(p *caseEnv) {
 	}
 
 	names := strings.Join(removed, ", ")
-	p.expectSuccess(names+" was removed from the host, and DEL", p.request(cni.CommandDel, a))
-	p.expectSuccess(names+" was removed from the host, and another ADD", p.newAddRequest())
+	p.expectSuccess("DEL after "+names+" was removed from the host", p.request(cni.CommandDel, a))
+	p.expectSuccess("another ADD after "+names+" was removed from the host", p.newAddRequest())
 }
 
 // delWith attaches a container, sends DEL with another prevResult, and reports leftovers.
@@ -174,7 +174,7 @@ func (p *caseEnv) delWith(what string, previous func(a *attachment) any) {
 	r.config["prevResult"] = previous(a)
 	if got := p.do(r); !got.succeeded() {
 		p.claimFailure(got)
-		p.fault("prevResult %s, and DEL: %s", what, got)
+		p.fault("DEL when prevResult %s: %s", what, got)
 		p.del(a)
 		return
 	}
@@ -224,10 +224,10 @@ func previousForeign(p *caseEnv) {
 	got := p.do(r)
 	if !got.succeeded() {
 		p.claimFailure(got)
-		p.fault("prevResult has the additions of later plugins, and DEL: %s", got)
+		p.fault("DEL when prevResult has additions from later plugins: %s", got)
 	}
 	if gone := linesWith(p.removedSince(before, a), "foreign0", keepMatches); gone != "" {
-		p.fault("prevResult has an interface that a plugin after this one made; DEL (%s) takes it away:\n%s",
+		p.fault("prevResult has an interface that a later plugin created; DEL (%s) removes it:\n%s",
 			got, excerpt(gone))
 	}
 }
@@ -238,7 +238,7 @@ func malformedResults() map[string]string {
 		"is a string":                       `"result"`,
 		"is a list":                         `[]`,
 		"has lists of null":                 `{"interfaces": [null], "ips": [null], "routes": [null], "dns": null}`,
-		"has an index without interface":    `{"interfaces": [], "ips": [{"address": "192.0.2.1/24", "interface": 7}]}`,
+		"has an out-of-range index":         `{"interfaces": [], "ips": [{"address": "192.0.2.1/24", "interface": 7}]}`,
 		"has a negative index":              `{"interfaces": [{"name": "eth0"}], "ips": [{"address": "192.0.2.1/24", "interface": -1}]}`,
 		"has values that are not addresses": `{"interfaces": [{"name": "eth0", "mac": "none"}], "ips": [{"address": "none", "gateway": "none"}]}`,
 		"has values of other types":         `{"interfaces": {}, "ips": "none", "routes": 5, "dns": []}`,
@@ -262,7 +262,7 @@ func previousNonsense(p *caseEnv) {
 		for _, command := range commands {
 			r := p.request(command, a)
 			maps.Copy(r.config, previous)
-			p.expectWellFormed(fmt.Sprintf("prevResult %s, and %s", what, command), p.do(r))
+			p.expectWellFormed(fmt.Sprintf("%[2]s when prevResult %[1]s", what, command), p.do(r))
 		}
 	}
 

@@ -34,7 +34,7 @@ func (p *caseEnv) wrapDelegate(after string) {
 	p.path = append([]string{dir}, p.target.Path...)
 	p.needSuccess(p.del(p.attached()))
 	if _, err := os.Stat(mark); err != nil {
-		p.skip("needs a plugin that runs %s where CNI_PATH has it; this one does not", delegate)
+		p.skip("needs a plugin that executes %s from CNI_PATH; this one does not", delegate)
 	}
 
 	wrap(after)
@@ -72,7 +72,7 @@ func delegateMissing(p *caseEnv) {
 
 	got := p.add(a)
 	if !got.wellFormed() {
-		p.fault("the delegate is missing, and ADD: %s", got)
+		p.fault("ADD when the delegate is missing: %s", got)
 	} else if name := p.delegates()[0]; !strings.Contains(got.errorText(), name) {
 		p.fault("the delegate is missing, and the error of ADD does not name %s: %s", name, got)
 	}
@@ -91,7 +91,7 @@ func delegateSlow(p *caseEnv) {
 	mustList := p.target.Profile != ProfileChained // a chained plugin may use the delegate's result in any way
 	listed := func() bool { return strings.Contains(string(got.stdout), strings.SplitN(delegateAddress, "/", 2)[0]) }
 	if !got.succeeded() || (mustList && !listed()) {
-		p.broken("the delegate takes two seconds, and ADD: %s", got)
+		p.broken("ADD when the delegate takes two seconds: %s", got)
 	}
 }
 
@@ -107,10 +107,10 @@ func delegateNoisy(p *caseEnv) {
 	a := p.container()
 	got := p.add(a)
 	if got.document() == nil || (got.exit != 0 && !got.wellFormed()) {
-		p.fault("the delegate prints a line before its result, and ADD: %s", got)
+		p.fault("ADD when the delegate prints a line before its result: %s", got)
 	}
 	if got := p.del(a); len(got.stdout) > 0 && got.document() == nil {
-		p.fault("the delegate prints a line in DEL, and DEL: %s", got)
+		p.fault("DEL when the delegate prints a line: %s", got)
 	}
 }
 
@@ -124,9 +124,9 @@ func delegateEnds(what, how string) func(*caseEnv) {
 
 		got := p.add(a)
 		if got.exit == 0 {
-			p.broken("the delegate %s, and ADD: %s", what, got)
+			p.broken("ADD when the delegate %s: %s", what, got)
 		}
-		p.expectWellFormed("the delegate "+what+", and ADD", got)
+		p.expectWellFormed("ADD when the delegate "+what, got)
 		p.nothingLeft("the delegate "+what+", and ADD failed", before, a, bystander, a)
 	}
 }
@@ -143,6 +143,6 @@ func delegateHangs(p *caseEnv) {
 	}
 
 	p.path = p.target.Path
-	p.mustSucceed(p.del(a), "the delegate hung, both were killed, and DEL")
+	p.mustSucceed(p.del(a), "DEL after the plugin and its hung delegate were killed")
 	p.nothingLeftByDEL("the delegate hung, both were killed, and DEL succeeded", before, a, bystander, a)
 }

@@ -27,7 +27,7 @@ func (p *caseEnv) withMounts(mount func([]string) error, part func()) {
 	usual := p.mounts
 	m, err := newMounts(p.node, func() error { return mount(dirs) })
 	if err != nil {
-		p.skip("needs the right to mount: %v", err)
+		p.skip("needs permission to mount: %v", err)
 	}
 	defer m.Close()
 
@@ -53,31 +53,31 @@ func stateReadOnly(p *caseEnv) {
 	}
 
 	for _, attachment := range []*attachment{old, a} {
-		p.expectSuccess("its directories can be written again, and DEL", p.request(cni.CommandDel, attachment))
+		p.expectSuccess("DEL once the state directories are writable again", p.request(cni.CommandDel, attachment))
 		if names := p.filesRecording(attachment); names != "" {
-			p.fault("its directories can be written again; DEL succeeded, and files still name the container: %s", names)
+			p.fault("the state directories are writable again and DEL succeeded, but files still name the container: %s", names)
 		}
 	}
-	p.expectSuccess("its directories can be written again, and ADD", p.newAddRequest())
+	p.expectSuccess("ADD once the state directories are writable again", p.newAddRequest())
 }
 
 // callsReadOnly adds one attachment and deletes another. It reports whether the plugin needs to write.
 func (p *caseEnv) callsReadOnly(old, a *attachment) bool {
 	before := p.snapshot(old, a)
 	got := p.add(a)
-	p.expectWellFormed("its directories are read-only, and ADD", got)
+	p.expectWellFormed("ADD with read-only state directories", got)
 	if got.exit == 0 {
 		return false
 	}
 	if diff := p.settledDiff(before, old, a); diff != "" {
-		p.fault("its directories are read-only; ADD fails (%s), and the state differs (+ left behind, - removed):\n%s",
+		p.fault("the state directories are read-only; ADD fails (%s), and the state differs (+ left behind, - removed):\n%s",
 			got, excerpt(diff))
 	}
 
 	got = p.del(old)
-	p.expectWellFormed("its directories are read-only, and DEL", got)
+	p.expectWellFormed("DEL with read-only state directories", got)
 	if names := p.filesRecording(old); got.exit == 0 && names != "" {
-		p.fault("its directories are read-only; DEL claims success, and files still name the container: %s", names)
+		p.fault("the state directories are read-only; DEL claims success, but files still name the container: %s", names)
 	}
 	return true
 }
@@ -110,7 +110,7 @@ func stateReadOnlyStatus(p *caseEnv) {
 		}
 		r := p.request(cni.CommandStatus, nil)
 		r.config["cniVersion"] = "1.1.0"
-		p.expectFailure("its directories are read-only, ADD fails, and STATUS", r)
+		p.expectFailure("STATUS while ADD fails on read-only state directories", r)
 	})
 }
 
@@ -148,7 +148,7 @@ func stateFull(p *caseEnv) {
 			p.must(p.inNode(func() error { return os.Remove(filepath.Join(dir, filler)) }))
 		}
 		for _, command := range []cni.Command{cni.CommandAdd, cni.CommandDel} {
-			p.expectSuccess(fmt.Sprintf("the file system has room again, and %s", command), p.request(command, a))
+			p.expectSuccess(fmt.Sprintf("%s once the file system has free space again", command), p.request(command, a))
 		}
 	})
 }
@@ -160,7 +160,7 @@ func (p *caseEnv) addWhenFull(dirs []string, a *attachment) {
 	stateBefore := p.snapshot(a)
 
 	got := p.add(a)
-	p.expectWellFormed("the file system is full, and ADD", got)
+	p.expectWellFormed("ADD on a full file system", got)
 	if got.exit == 0 {
 		p.needSuccess(p.del(a))
 		p.skip("ADD succeeds although the file system is full")
@@ -176,7 +176,7 @@ func (p *caseEnv) addWhenFull(dirs []string, a *attachment) {
 	if got := p.del(a); !got.succeeded() {
 		p.claimFailure(got)
 		deleted = "DEL failed, too"
-		p.fault("the file system is full, ADD failed, and DEL: %s", got)
+		p.fault("DEL after a failed ADD on a full file system: %s", got)
 	}
 	if diff := filesBefore.Diff(p.listFileNames(dirs)); diff != "" {
 		p.fault("the file system is full; ADD failed, %s, and the state differs (+ left behind, - removed):\n%s",
@@ -206,7 +206,7 @@ func stateTorn(p *caseEnv) {
 		tear func(content []byte) []byte
 	}{
 		{"empty", func([]byte) []byte { return nil }},
-		{"cut off", func(content []byte) []byte { return content[:len(content)/2] }},
+		{"truncated", func(content []byte) []byte { return content[:len(content)/2] }},
 		{"garbage", func(content []byte) []byte { return []byte(strings.Repeat("\x00{\xff", 1+len(content)/3)) }},
 	}
 
@@ -262,7 +262,7 @@ func (p *caseEnv) corruptFile(number int, what string, tear func([]byte) []byte)
 	if lost := slices.DeleteFunc(was, func(thing string) bool { return slices.Contains(has, thing) }); len(lost) > 0 {
 		p.fault("%s, and an attachment with intact files has lost %s", torn, strings.Join(lost, ", "))
 	}
-	p.expectSuccess(torn+", and DEL of an attachment with intact files", p.request(cni.CommandDel, kept))
+	p.expectSuccess(torn+"; DEL of an attachment with intact files", p.request(cni.CommandDel, kept))
 	return true
 }
 

@@ -28,14 +28,15 @@ func gcKeepsValid(p *caseEnv) {
 	before := p.snapshot(a, b)
 
 	p.needSuccess(p.gc(a, b))
-	p.mustNotDiffer(p.settledDiff(before, a, b), "GC with all attachments in the list changes (- removes)")
+	p.mustNotDiffer(p.settledDiff(before, a, b),
+		"GC changes the state although all attachments are listed as valid (- removed)")
 
 	p.needSuccess(p.gc(b)) // a is stale, b must not be affected
 	gone := p.await(func() string {
 		// Of the removed objects, count only those that b's ADD created.
 		return commonLines(p.removedSince(before, a, b), strings.ReplaceAll(alone.Diff(before), "+ ", "- "))
 	})
-	p.mustNotDiffer(gone, "GC with one of two attachments in the list takes from the listed one")
+	p.mustNotDiffer(gone, "GC with one of two attachments listed as valid removes state from the valid one")
 	if got := p.check(b); b.version >= "0.4.0" && !got.succeeded() && p.check(p.attached()).succeeded() {
 		p.broken("after GC with one of two attachments in the list, CHECK of the listed one: %s", got)
 	}
@@ -55,7 +56,7 @@ func gcOtherNetwork(p *caseEnv) {
 	r.config["name"] = "another-" + p.net.name
 	p.needSuccess(p.do(r))
 	p.mustNotDiffer(p.lostSince(before, a),
-		"GC of the network %v, whose list is empty, takes from an attachment of the network %s",
+		"GC of the network %v with an empty list removes state from an attachment of the network %s",
 		r.config["name"], p.net.name)
 }
 
@@ -79,7 +80,7 @@ func gcRemovesStale(p *caseEnv) {
 	p.needOutside(before, a, bystander)
 
 	p.needSuccess(p.gc(bystander))
-	p.nothingLeft("after ADD, the end of the namespace, and GC", before, a, bystander)
+	p.nothingLeft("after ADD, deletion of the namespace, and GC", before, a, bystander)
 }
 
 // addAfterGC exhausts the pool, removes one container's namespace, runs GC with the valid attachments, and returns the
@@ -92,7 +93,7 @@ func (p *caseEnv) addAfterGC(valid ...*attachment) reply {
 
 func gcFreesAddresses(p *caseEnv) {
 	p.mustSucceed(p.addAfterGC(p.container()), // the list contains another container
-		"an attachment had %s; its namespace is gone, GC does not list it and succeeds; the next ADD",
+		"ADD after a successful GC should have freed %s from a stale attachment",
 		p.exhaustedAddress())
 }
 
@@ -106,5 +107,5 @@ func gcEmptyList(p *caseEnv) {
 	if got := p.add(p.container()); !got.succeeded() {
 		p.blocked("needs a GC that frees addresses", "gc/frees-addresses")
 	}
-	p.broken(`GC with "cni.dev/valid-attachments": [] frees nothing, with another attachment in the list it does`)
+	p.broken(`GC with "cni.dev/valid-attachments": [] frees nothing, although it does with a non-empty list`)
 }

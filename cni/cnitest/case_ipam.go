@@ -99,7 +99,7 @@ func ipamFailureLeavesNothing(p *caseEnv) {
 	p.setRanges(firstRange)
 	for given := range 5 { // .2 to .6
 		p.mustSucceed(p.add(p.container()),
-			"all addresses of %s are taken, and ADD fails; then %s, which has 5 addresses, gives %d",
+			"all addresses of %s are taken, and ADD fails; afterward %s has only %d of its 5 addresses free",
 			smallSubnet, firstRange, given)
 	}
 }
@@ -107,7 +107,7 @@ func ipamFailureLeavesNothing(p *caseEnv) {
 func ipamDelFrees(p *caseEnv) {
 	a := p.exhaust()
 	p.needSuccess(p.delGone(a), "del/no-namespace")
-	p.expectSuccess("after a DEL without namespace of the container that had "+p.exhaustedAddress()+", ADD",
+	p.expectSuccess("ADD after a DEL without CNI_NETNS should have freed "+p.exhaustedAddress(),
 		p.newAddRequest())
 }
 
@@ -149,7 +149,7 @@ func (p *caseEnv) expectKeepsAddresses(pool *pool, a *attachment, step func() st
 
 	others, _ := p.fillPool(pool.rounds(), a)
 	if i := slices.IndexFunc(others, func(other *attachment) bool { return shareAddress(a, other) }); i >= 0 {
-		p.skipIfReported(abort{reason: "needs an address of its own for each container"}, "ipam/distinct")
+		p.skipIfReported(abort{reason: "needs a distinct address for each container"}, "ipam/distinct")
 		p.broken("after %s, another container gets %v while %s has %v", what, others[i].addresses(), a, a.addresses())
 	}
 }

@@ -84,7 +84,7 @@ func TestEachCheckOfACase(t *testing.T) {
 		},
 		{
 			"chaining/behind-another", "", failing(cni.CommandAdd, "prevResult"),
-			"ADD with the prevResult of a plugin that made net0: exit status",
+			"ADD with the prevResult of a plugin that created net0: exit status",
 		},
 		{
 			"version/answer", "", answering(cni.CommandVersion, `{"cniVersion": "1.1.0"}`),
@@ -136,7 +136,7 @@ func TestOneAddressForAll(t *testing.T) {
 	assert.Contains(t, r.Outcomes[0].Seen, "10.1.2.3 was given to ")
 
 	r = examine(`{"type": "attaching", "ipam": {"addresses": [{"address": "10.1.2.3/24"}]}}`)
-	assert.Contains(t, skipped(r, "concurrency/add"), "the configuration gives 10.1.2.3 to all containers")
+	assert.Contains(t, skipped(r, "concurrency/add"), "10.1.2.3 to all containers")
 }
 
 // TestNotLookedAtIsNotKept checks that rules without an observation are skipped: a plugin
@@ -281,7 +281,8 @@ func TestRecycledNamespaceChanged(t *testing.T) {
 		`DEL \(.*\) changes it:\n  - container-1: link eth0 .*alias "hello".*\n  \+ container-1: link eth0 [^"]*$`,
 		r.Outcomes[0].Seen)
 	assert.Equal(t,
-		"note the interface's MAC address (or index) at ADD, and compare it in DEL before anything is changed or deleted; "+
+		"record the interface's MAC address (or index) at ADD, "+
+			"and compare it in DEL before anything is changed or deleted; "+
 			"use the address of prevResult only if it has one", r.Outcomes[0].Fix)
 }
 
@@ -309,7 +310,7 @@ func TestFullAndDELFails(t *testing.T) {
 	}, cnitest.Options{Run: "^faults/state-full$"})
 	require.NoError(t, err)
 	require.Equal(t, cnitest.Warned, r.Outcomes[0].Verdict, r.Outcomes[0].Reason)
-	assert.Contains(t, r.Outcomes[0].Seen, "ADD failed, and DEL: exit status 1")
+	assert.Contains(t, r.Outcomes[0].Seen, "DEL after a failed ADD on a full file system: exit status 1")
 	assert.Contains(t, r.Outcomes[0].Seen,
 		"ADD failed, DEL failed, too, and the state differs (+ left behind, - removed):\n  + ")
 	assert.NotContains(t, r.Outcomes[0].Seen, "DEL succeeded")
@@ -379,8 +380,7 @@ func TestPrefixesComeFromThePlugin(t *testing.T) {
 
 	r := examine("198.18.2.0/24")
 	require.Equal(t, cnitest.FailedToRun, r.Verdict())
-	assert.Contains(t, r.Outcomes[0].Reason, "the kit adds a route to 198.18.2.0/24 in place of a later plugin, "+
-		"and ADD has added one, too: use another prefix in the plugin's configuration")
+	assert.Contains(t, r.Outcomes[0].Reason, "route to 198.18.2.0/24, but ADD")
 }
 
 // jealous is a bridge that refuses an address of another container, like plugins that set a

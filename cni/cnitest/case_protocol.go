@@ -41,9 +41,8 @@ func (p *caseEnv) withoutUplink() {
 	}))
 
 	if p.add(p.container()).succeeded() {
-		p.note("ADD fails because the node has an interface %[1]s, too: make the container's in the container, "+
-			"or under another name first. "+
-			"To examine the rest, rename the node's: -setup 'ip link set %[1]s down; "+
+		p.note("ADD fails because the node has an interface %[1]s, too: create the container's interface in its namespace, "+
+			"or under a temporary name. To test the rest, rename the node's: -setup 'ip link set %[1]s down; "+
 			"ip link set %[1]s name uplink0' (Target.Setup)", uplink)
 	}
 }
@@ -164,7 +163,7 @@ func (p *caseEnv) expectRefusal(what, variable string, got reply) {
 	case got.exit == 0:
 		p.fault("%s: is not refused: %s", what, got)
 	case !ok || code != 4:
-		p.fault("%s: the error has no code 4: %s", what, got)
+		p.fault("%s: the error code is not 4: %s", what, got)
 	case !strings.Contains(got.errorText(), variable):
 		p.fault("%s: the error does not name %s: %s", what, variable, got)
 	}

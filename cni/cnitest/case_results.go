@@ -15,7 +15,7 @@ func resultsVersion(v string) func(*caseEnv) {
 			p.skip("%s", reason)
 		}
 		if v < "0.3.0" && p.target.Profile == ProfileChained {
-			p.skip("chaining is there since version 0.3.0")
+			p.skip("chaining needs CNI 0.3.0 or later")
 		}
 
 		a := p.container()
@@ -25,7 +25,7 @@ func resultsVersion(v string) func(*caseEnv) {
 			usual := p.container()
 			p.needAdd(usual)
 			if v < "0.3.0" && len(usual.parsed.IPs) == 0 {
-				p.skip("a result without an address cannot be put into version %s", v)
+				p.skip("a result without an address cannot be expressed in version %s", v)
 			}
 			p.broken("ADD in version %s: %s", v, got)
 		}
@@ -95,7 +95,7 @@ func resultsInterfaces(p *caseEnv) {
 	host, inside := p.inventory(p.node), p.inventory(a.ns)
 	p.needAdd(a)
 	if len(a.parsed.Interfaces) == 0 && len(p.inventory(a.ns).linksNotIn(inside)) == 0 {
-		p.blocked("needs an ADD that makes an interface", "add/creates-interface")
+		p.blocked("needs an ADD that creates an interface", "add/creates-interface")
 	}
 
 	for _, place := range []struct {
@@ -111,7 +111,8 @@ func resultsInterfaces(p *caseEnv) {
 			attrs := place.after.links[name]
 			switch {
 			case !ok:
-				p.fault("ADD makes %s (%s) %s, which the result does not list: %s", name, attrs.HardwareAddr, place.what, a.parsed)
+				p.fault("ADD creates %s (%s) %s, which the result does not list: %s",
+					name, attrs.HardwareAddr, place.what, a.parsed)
 			case iface.MAC != "" && !strings.EqualFold(iface.MAC, attrs.HardwareAddr.String()):
 				p.fault("the result lists %s %s with MAC address %s, but it has %s",
 					name, place.what, iface.MAC, attrs.HardwareAddr)
@@ -248,12 +249,12 @@ func resultFaults(d document, version string) (faults []string) {
 	if version < "0.3.0" {
 		foreign = []string{"interfaces", "ips", "routes"}
 		if d["ip4"] == nil && d["ip6"] == nil {
-			fault("neither ip4 nor ip6 is there")
+			fault("the result has neither ip4 nor ip6")
 		}
 	}
 	for _, key := range foreign {
 		if _, there := d[key]; there {
-			fault("%s is not there in version %s", key, version)
+			fault("%s is not defined in version %s", key, version)
 		}
 	}
 	if len(faults) > 0 {
@@ -275,7 +276,7 @@ func resultFaults(d document, version string) (faults []string) {
 	}
 	for i, ip := range r.IPs {
 		if ip.Gateway.IsValid() && ip.Gateway.Is4() != ip.Address.Addr().Is4() {
-			fault("ips[%d].gateway %s is of another family than %s", i, ip.Gateway, ip.Address)
+			fault("ips[%d].gateway %s is not in the same IP family as %s", i, ip.Gateway, ip.Address)
 		}
 		if version >= "0.3.0" {
 			faults = append(faults, ipVersionFault(d.list("ips")[i], i, ip, version)...)
@@ -292,7 +293,7 @@ func ipVersionFault(entry any, i int, ip cni.IP, version string) []string {
 
 	switch {
 	case version >= "1.0.0" && have != nil:
-		return []string{fmt.Sprintf("ips[%d].version is not there in version %s", i, version)}
+		return []string{fmt.Sprintf("ips[%d].version is not defined in version %s", i, version)}
 	case version < "1.0.0" && have == nil:
 		return []string{fmt.Sprintf("ips[%d].version is missing, want %q for %s", i, want, ip.Address)}
 	case version < "1.0.0" && have != want:

@@ -12,20 +12,20 @@ func TestResultFaults(t *testing.T) {
 		"0.2.0": {
 			"0.2.0", `{"cniVersion":"0.2.0","ip4":{"ip":"10.1.0.2/24","gateway":"10.1.0.1","routes":[{"dst":"0.0.0.0/0"}]}}`, "",
 		},
-		"0.2.0 lists":   {"0.2.0", `{"cniVersion":"0.2.0","ip4":{"ip":"10.1.0.2/24"},"ips":[]}`, "ips is not there"},
-		"0.2.0 family":  {"0.2.0", `{"cniVersion":"0.2.0","ip4":{"ip":"fd00::2/64"}}`, "other family"},
+		"0.2.0 lists":   {"0.2.0", `{"cniVersion":"0.2.0","ip4":{"ip":"10.1.0.2/24"},"ips":[]}`, "ips is not defined"},
+		"0.2.0 family":  {"0.2.0", `{"cniVersion":"0.2.0","ip4":{"ip":"fd00::2/64"}}`, "wrong IP family"},
 		"0.2.0 nothing": {"0.2.0", `{"cniVersion":"0.2.0"}`, "neither"},
 		"0.4.0":         {"0.4.0", `{"cniVersion":"0.4.0","interfaces":[{"name":"eth0"}],"ips":[{"version":"4","address":"10.1.0.2/24","interface":0}]}`, ""},
 		"0.4.0 no version": {
 			"0.4.0", `{"cniVersion":"0.4.0","ips":[{"address":"10.1.0.2/24"}]}`, `ips[0].version is missing, want "4"`,
 		},
-		"0.4.0 old form": {"0.4.0", `{"cniVersion":"0.4.0","ip4":{"ip":"10.1.0.2/24"}}`, "ip4 is not there"},
+		"0.4.0 old form": {"0.4.0", `{"cniVersion":"0.4.0","ip4":{"ip":"10.1.0.2/24"}}`, "ip4 is not defined"},
 		"1.0.0": {
 			"1.0.0",
 			`{"cniVersion":"1.0.0","ips":[{"address":"fd00::2/64","gateway":"fd00::1"}],"dns":{"nameservers":["fd00::53"]}}`, "",
 		},
 		"1.0.0 version": {
-			"1.0.0", `{"cniVersion":"1.0.0","ips":[{"version":"4","address":"10.1.0.2/24"}]}`, "version is not there",
+			"1.0.0", `{"cniVersion":"1.0.0","ips":[{"version":"4","address":"10.1.0.2/24"}]}`, "version is not defined",
 		},
 		"other version": {"1.0.0", `{"cniVersion":"0.4.0"}`, `cniVersion is "0.4.0"`},
 		"no version":    {"1.0.0", `{}`, `cniVersion is ""`},
@@ -41,7 +41,7 @@ func TestResultFaults(t *testing.T) {
 		},
 		"address": {"1.0.0", `{"cniVersion":"1.0.0","ips":[{"address":"10.1.0.2"}]}`, "ips[0].address"},
 		"gateway's family": {
-			"1.0.0", `{"cniVersion":"1.0.0","ips":[{"address":"10.1.0.2/24","gateway":"fd00::1"}]}`, "another family",
+			"1.0.0", `{"cniVersion":"1.0.0","ips":[{"address":"10.1.0.2/24","gateway":"fd00::1"}]}`, "same IP family",
 		},
 		"null entry": {"1.0.0", `{"cniVersion":"1.0.0","ips":[null]}`, "ips[0]: is null, want an object"},
 		"no list":    {"1.0.0", `{"cniVersion":"1.0.0","routes":{}}`, "routes: is {}, want a list"},

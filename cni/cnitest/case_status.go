@@ -9,8 +9,8 @@ import (
 func statusIsReady(p *caseEnv) {
 	first := p.recordAnswer(p.status()) // a runtime waits for it before the first ADD
 	p.attached()
-	p.mustSucceed(first, "the first ADD on a node succeeds, and STATUS before it")
-	p.mustSucceed(p.recordAnswer(p.status()), "ADD succeeds, and STATUS")
+	p.mustSucceed(first, "STATUS on a fresh node whose first ADD then succeeds")
+	p.mustSucceed(p.recordAnswer(p.status()), "STATUS after a successful ADD")
 }
 
 func statusSilent(p *caseEnv) { p.expectSilent(p.status()) }
@@ -23,7 +23,7 @@ func statusEnvironment(p *caseEnv) {
 func statusDelegateMissing(p *caseEnv) {
 	p.needSuccess(p.status())
 	p.emptyPath()
-	p.expectFailure(fmt.Sprintf("CNI_PATH has no plugin %q, so that ADD fails, and STATUS", p.delegates()[0]),
+	p.expectFailure(fmt.Sprintf("STATUS while ADD fails because CNI_PATH has no plugin %q", p.delegates()[0]),
 		p.request(cni.CommandStatus, nil))
 }
 
@@ -33,13 +33,14 @@ func statusExhausted(p *caseEnv) {
 	a := p.exhaust()
 	got := p.needAnswer(p.status())
 	if got.exit == 0 {
-		p.note("STATUS succeeds while no address is left. The specification recommends an error; under Kubernetes success " +
-			"is better, because the pods of a node whose STATUS fails are not restarted, and evicted after five minutes.")
+		p.note("STATUS succeeds while no address is left. The specification recommends an error; " +
+			"under Kubernetes success is better, because the pods of a node whose STATUS fails are not restarted, " +
+			"and are evicted after five minutes.")
 		p.skip("STATUS does not fail when the range is full")
 	}
 	p.note("STATUS fails while no address is left, as the specification recommends. " +
-		"Under Kubernetes the node is not ready then: no pod is restarted there, and after five minutes all are evicted. " +
-		"An option that has STATUS succeed, and a warning in the log, avoid that.")
+		"Kubernetes then marks the node NotReady: no pod is restarted there, and after five minutes all are evicted. " +
+		"To avoid that, offer an option that makes STATUS succeed and log a warning.")
 
 	p.needSuccess(p.del(a))
 	b := p.container()
@@ -47,7 +48,7 @@ func statusExhausted(p *caseEnv) {
 	p.needSuccess(p.del(b))
 	if got := p.status(); got.exit != 0 {
 		p.claimFailure(got)
-		p.broken("%s is free again, so that ADD succeeds, and STATUS: %s", p.exhaustedAddress(), got)
+		p.broken("STATUS once %s is free and ADD succeeds again: %s", p.exhaustedAddress(), got)
 	}
 }
 

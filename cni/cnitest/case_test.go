@@ -37,7 +37,7 @@ func ExampleCases() {
 	// version/answer: VERSION prints a result with cniVersion and a list supportedVersions that is not empty.
 	// version/echo: VERSION answers with the cniVersion of the request.
 	// version/environment: VERSION needs no variable but CNI_COMMAND.
-	// version/unsupported: A configuration of a version that the plugin does not speak is refused with code 1.
+	// version/unsupported: A configuration of a version that the plugin does not support is refused with code 1.
 }
 
 // TestCasesAreComplete reads the whole table. A "must" case needs a binding rule.

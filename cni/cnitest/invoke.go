@@ -30,7 +30,7 @@ const NoNetNS = known.NoNetNS
 func Invoke(t testing.TB, plugin cni.Handler, inv cni.Invocation) (*cni.Result, error) {
 	t.Helper()
 	if inv.NetNS != "" && inv.NetNS != NoNetNS {
-		t.Fatalf("cnitest.Invoke: NetNS=%q: the call has no namespace; leave it out, or use cnitest.NewLifecycle", inv.NetNS)
+		t.Fatalf("cnitest.Invoke: NetNS=%q: the call has no namespace; omit it, or use cnitest.NewLifecycle", inv.NetNS)
 	}
 
 	inv.Command = cmp.Or(inv.Command, cni.CommandAdd)
@@ -104,8 +104,8 @@ func awayFromHost(t testing.TB, call func() ([]byte, error)) (out []byte, err er
 		failed = errors.Join(failed, ns.Remove())
 	}
 	if failed != nil {
-		t.Fatalf("cnitest.Invoke: keep the plugin away from this machine's network: %v; "+
-			"run the test without CAP_NET_ADMIN, or add CAP_SYS_ADMIN", failed)
+		t.Fatalf("cnitest.Invoke: isolate the plugin from this machine's network: %v; run the test without CAP_NET_ADMIN, "+
+			"or add CAP_SYS_ADMIN", failed)
 	}
 	return out, err
 }

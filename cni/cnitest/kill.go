@@ -99,14 +99,14 @@ func (p *caseEnv) killWithinBudget(command cni.Command, plan killPlan, chosen []
 		})
 	}
 
-	coverage := fmt.Sprintf("%s was killed at %d of %d moments", command, tried, len(plan.moments))
+	coverage := fmt.Sprintf("%s was killed at %d of %d possible points", command, tried, len(plan.moments))
 	if !conclusive() {
 		p.must(context.Cause(p.ctx))
-		p.must(fmt.Errorf("inconclusive: %s in %s; give it more time, with -timeout or Options.Timeout",
+		p.must(fmt.Errorf("inconclusive: %s in %s; raise -timeout or Options.Timeout",
 			coverage, p.killLimit))
 	}
 	if tried < len(chosen) {
-		p.note("%s, chosen by the seed: the time for it was over; -timeout or Options.Timeout extends it", coverage)
+		p.note("%s, chosen by the seed, before time ran out; raise -timeout or Options.Timeout to try more", coverage)
 	}
 }
 
@@ -126,8 +126,8 @@ func (p *caseEnv) dryRun(command cni.Command) (plan killPlan) {
 		done, err := q.trace(q.request(command, a), moment{})
 		switch {
 		case errors.Is(err, errors.ErrUnsupported):
-			p.note("ptrace is refused here (%v): plugins were killed at times chosen by the seed, "+
-				"not at each change that they make", err)
+			p.note("ptrace is not permitted here (%v): "+
+				"plugins were killed at random times instead of at each change that they make", err)
 			took := q.do(q.request(command, a)).took
 			for range timedKills {
 				plan.moments = append(plan.moments, moment{delay: 1 + time.Duration(p.random.Int64N(int64(took)+1))})
@@ -140,7 +140,7 @@ func (p *caseEnv) dryRun(command cni.Command) (plan killPlan) {
 			p.skip("needs %s to work under ptrace, and it failed: exit status %d, stdout %s",
 				command, done.exit, shortened(string(done.stdout)))
 		case len(done.changes) == 0:
-			p.skip("%s makes no change to kill it at", command)
+			p.skip("%s changes nothing, so there is no point at which to kill it", command)
 		default:
 			for i := range done.changes {
 				plan.moments = append(plan.moments, moment{number: i + 1})
@@ -259,7 +259,7 @@ func (p *caseEnv) cleanUp(a *attachment, before State, plan killPlan) string {
 	if rest == "" {
 		return ""
 	}
-	return fmt.Sprintf("after %s there is left (+), or is gone (-):\n%s", by, excerpt(rest))
+	return fmt.Sprintf("after %s, the state differs (+ left behind, - removed):\n%s", by, excerpt(rest))
 }
 
 // generatedName matches the generated parts of names.
@@ -294,7 +294,7 @@ func (p *caseEnv) reportKills(wrong []finding, tried int) {
 	all := len(wrong)
 	for reported := 0; len(wrong) > 0; reported++ {
 		if reported == maxReported {
-			p.fault("and more; %d of %d kills were not cleaned up after", all, tried)
+			p.fault("and more; cleanup failed after %d of %d kills", all, tried)
 			return
 		}
 
@@ -303,9 +303,9 @@ func (p *caseEnv) reportKills(wrong []finding, tried int) {
 		switch more := count - len(wrong) - 1; more {
 		case 0:
 		case 1:
-			first.when += ", and likewise at 1 more moment"
+			first.when += ", and likewise at 1 more kill point"
 		default:
-			first.when += fmt.Sprintf(", and likewise at %d more moments", more)
+			first.when += fmt.Sprintf(", and likewise at %d more kill points", more)
 		}
 		p.fault("%s: %s", first.when, first.what)
 	}

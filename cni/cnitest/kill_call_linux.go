@@ -235,7 +235,7 @@ func ignoreGone(err error) error {
 	if errors.Is(err, unix.ESRCH) || errors.Is(err, unix.EBADF) {
 		return nil
 	}
-	return markUnsupported(fmt.Errorf("look at a socket: %w", err))
+	return markUnsupported(fmt.Errorf("inspect socket: %w", err))
 }
 
 // messages returns the messages that the call sends.

@@ -68,7 +68,7 @@ func TestKilledADD(t *testing.T) {
 	o = outcome(t, filing(t, add, "rm -f DIR/ID"), killsADD)
 	require.Equal(t, Warned, o.Verdict)
 	require.Contains(t, o.Seen, ": write ", "killed between the creation of the file and the write to it")
-	require.Contains(t, o.Seen, "(change 2 of 3), and likewise at 1 more moment: after DEL there is left",
+	require.Contains(t, o.Seen, "(change 2 of 3), and likewise at 1 more kill point: after DEL, the state differs",
 		"and before it is renamed")
 	require.Contains(t, o.Seen, "/new-")
 
@@ -76,7 +76,7 @@ func TestKilledADD(t *testing.T) {
 	require.Equal(t, Warned, o.Verdict, "the second ADD is refused")
 
 	o = outcome(t, filing(t, add, "rm DIR/ID"), killsADD)
-	require.Contains(t, o.Seen, "(change 1 of 3), and likewise at 2 more moments: DEL fails: exit status 1")
+	require.Contains(t, o.Seen, "(change 1 of 3), and likewise at 2 more kill points: DEL fails: exit status 1")
 }
 
 // TestKilledWhereDELRemovesNothing checks that the remains of every attachment, with
@@ -122,7 +122,7 @@ func TestThinCoverageIsInconclusive(t *testing.T) {
 
 	o, notes := run(time.Hour)
 	require.Equal(t, Kept, o.Verdict)
-	require.Contains(t, notes[0], "2 of 4 moments")
+	require.Contains(t, notes[0], "2 of 4 possible points")
 }
 
 func TestKilledDEL(t *testing.T) {
@@ -134,7 +134,8 @@ func TestKilledDEL(t *testing.T) {
 
 	o = outcome(t, filing(t, add, "[ -e DIR/ID ] && rm DIR/ID && rm DIR/lease-ID; exit 0"), killsDEL)
 	require.Equal(t, Warned, o.Verdict)
-	require.Regexp(t, `^killed before rm: remove .*/lease-[0-9a-f]+ \(change 2 of 2\): after DEL there is left`, o.Seen)
+	require.Regexp(t, "^killed before rm: remove .*/lease-[0-9a-f]+ \\(change 2 of 2\\): after DEL, the state differs",
+		o.Seen)
 }
 
 // TestKilledWithoutTracing covers systems that refuse ptrace.

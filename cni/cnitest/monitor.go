@@ -33,5 +33,5 @@ func (c Change) String() string {
 	if c.Port == 0 {
 		return c.What
 	}
-	return fmt.Sprintf("%s (asked for by netlink port %d)", c.What, c.Port)
+	return fmt.Sprintf("%s (requested by netlink port %d)", c.What, c.Port)
 }

@@ -107,7 +107,7 @@ func decodeChanges(datagram []byte, from unix.Sockaddr) []Change {
 
 	messages, err := syscall.ParseNetlinkMessage(datagram)
 	if err != nil {
-		return []Change{{What: "unreadable announcement: " + err.Error()}}
+		return []Change{{What: "unreadable netlink notification: " + err.Error()}}
 	}
 
 	var all []Change

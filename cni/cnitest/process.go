@@ -58,7 +58,7 @@ func (n *Namespace) EndProcesses(grace time.Duration) ([]Process, error) {
 	}
 
 	if err := n.stopProcesses(found, grace); err != nil {
-		return found, fmt.Errorf("end processes in %s: %w", n.name, err)
+		return found, fmt.Errorf("kill processes in %s: %w", n.name, err)
 	}
 	return found, nil
 }

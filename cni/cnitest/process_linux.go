@@ -55,7 +55,7 @@ func (n *Namespace) stopProcesses(processes []Process, grace time.Duration) (err
 	}
 
 	for _, p := range handles {
-		err = errors.Join(err, fmt.Errorf("%s does not end", p))
+		err = errors.Join(err, fmt.Errorf("%s does not exit", p))
 	}
 	return err
 }

@@ -114,18 +114,18 @@ func (r *Report) verdictPhrase() string {
 	switch r.Verdict() {
 	case Broken:
 		if !slices.ContainsFunc(r.Outcomes, func(o Outcome) bool { return o.Verdict == Broken && o.Strength == Must }) {
-			return "breaks rules that should be kept"
+			return "breaks recommended rules"
 		}
-		return "breaks rules that must be kept"
+		return "breaks mandatory rules"
 	case FailedToRun:
 		return "was not examined in full"
 	case Warned:
 		if slices.ContainsFunc(r.Outcomes, func(o Outcome) bool { return o.Inherited && o.Strength == Must }) {
-			return "keeps the mandatory rules as far as skel does, with warnings"
+			return "follows the mandatory rules as far as skel does, with warnings"
 		}
-		return "keeps the mandatory rules, with warnings"
+		return "follows the mandatory rules, with warnings"
 	case Kept:
-		return "keeps the specification"
+		return "conforms to the specification"
 	default:
 		return "was not examined"
 	}

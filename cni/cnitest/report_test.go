@@ -55,7 +55,7 @@ func brokenReport() *cnitest.Report {
 	}
 	for _, name := range []string{"silent", "error", "exhausted", "environment", "code", "delegate", "binding"} {
 		skipped := outcome("status", name, cnitest.Skipped)
-		skipped.Reason = "the plugin does not speak version 1.1.0, only [0.4.0 1.0.0]"
+		skipped.Reason = "the plugin does not support version 1.1.0, only [0.4.0 1.0.0]"
 		r.Outcomes = append(r.Outcomes, skipped)
 	}
 	alone := outcome("gc", "silent", cnitest.Skipped)
@@ -246,7 +246,7 @@ func (full) Write([]byte) (int, error) { return 0, errFull }
 
 // TestRaceAgain checks that the report does not promise to repeat a race with the seed.
 func TestRaceAgain(t *testing.T) {
-	const hint = "no seed repeats a race: run it several times\n"
+	const hint = "a seed cannot reproduce a race: run it several times\n"
 	r := brokenReport()
 	var out bytes.Buffer
 	require.NoError(t, r.WriteText(&out, cnitest.TextOptions{}))
@@ -258,7 +258,7 @@ func TestRaceAgain(t *testing.T) {
 	}
 	require.NoError(t, r.WriteText(&out, cnitest.TextOptions{Command: "cnisanity -plugin ./sample"}))
 	require.Contains(t, out.String(),
-		"one case again: cnisanity -plugin ./sample -run '^concurrency/storm$' -seed 42\n"+hint)
+		"to rerun one case: cnisanity -plugin ./sample -run '^concurrency/storm$' -seed 42\n"+hint)
 }
 
 // TestReportShortensDocuments checks that long JSON documents, which cannot be broken at

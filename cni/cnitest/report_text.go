@@ -57,7 +57,7 @@ func (t *textReport) head() {
 	r := t.report
 	fmt.Fprintf(t, "%s, examined as %s plugin", t.bold(r.Plugin), r.Profile)
 	if len(r.Versions) > 0 {
-		fmt.Fprintf(t, ", speaks CNI %s", printable(strings.Join(strings.Fields(strings.Join(r.Versions, " ")), " ")))
+		fmt.Fprintf(t, ", supports CNI %s", printable(strings.Join(strings.Fields(strings.Join(r.Versions, " ")), " ")))
 	}
 	fmt.Fprintf(t, "\n\n")
 }
@@ -130,7 +130,7 @@ func (c CaseInfo) withRaceNote(command string) string {
 	if c.Group != "concurrency" {
 		return command
 	}
-	return command + "\nno seed repeats a race: run it several times"
+	return command + "\na seed cannot reproduce a race: run it several times"
 }
 
 // namedSkips is how many skipped cases are listed for one reason when the list is shortened.
@@ -178,7 +178,7 @@ func (t *textReport) tail() {
 	v := t.report.Verdict()
 	fmt.Fprintf(t, "\n%s\n", t.verdict(v, t.report.summary()))
 	if findings := t.report.findings(); len(findings) > 0 {
-		fmt.Fprintf(t, "one case again: %s\n", findings[0].withRaceNote(printable(t.rerunHint(findings[0]))))
+		fmt.Fprintf(t, "to rerun one case: %s\n", findings[0].withRaceNote(printable(t.rerunHint(findings[0]))))
 		return
 	}
 	fmt.Fprintf(t, "seed %d\n", t.report.Seed)

@@ -35,7 +35,7 @@ type State []string
 func (n *Namespace) State(dirs ...string) (State, error) {
 	s, err := n.kernelState()
 	if err != nil {
-		return nil, fmt.Errorf("look at %s: %w", n.name, err)
+		return nil, fmt.Errorf("inspect %s: %w", n.name, err)
 	}
 	files, err := fileState(dirs)
 	if err != nil {
@@ -364,7 +364,7 @@ func fileState(dirs []string) (State, error) {
 			return ignoreAbsent(err)
 		})
 		if err != nil {
-			return nil, fmt.Errorf("look below %s: %w", dir, err)
+			return nil, fmt.Errorf("list files under %s: %w", dir, err)
 		}
 	}
 	return s, nil

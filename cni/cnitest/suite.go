@@ -190,8 +190,8 @@ func (x *suite) plan(target Target) (err error) {
 	}
 
 	if x.options.Parallel && len(x.target.Dirs) > 0 {
-		return fmt.Errorf("option Parallel: cases share the directories %s; "+
-			"leave one of the two out, or have the configuration name %s",
+		return fmt.Errorf(
+			"option Parallel: cases share the directories %s; unset Parallel or Dirs, or use %s in the configuration",
 			strings.Join(x.target.Dirs, ", "), Placeholder)
 	}
 
@@ -251,7 +251,7 @@ func (x *suite) queryPlugin(ctx context.Context) error {
 		p.dropRefusedKeys()
 	})
 	if err != nil {
-		return fmt.Errorf("ask for versions: %w", err)
+		return fmt.Errorf("query versions: %w", err)
 	}
 	return nil
 }
@@ -265,7 +265,7 @@ func (p *caseEnv) dropRefusedKeys() {
 		if got := p.add(p.container()); !got.succeeded() && strings.Contains(got.errorText(), key) {
 			delete(p.net.plugin(), key)
 			delete(p.config, key)
-			p.note("the plugin refuses the key %s, which the configuration has by default: it is examined without", key)
+			p.note("the plugin refuses the key %s of the default configuration, so it is tested without that key", key)
 		}
 	}
 }
@@ -301,7 +301,7 @@ func (x *suite) runCase(ctx context.Context, c suiteCase) Outcome {
 		o.Reason = cmp.Or(o.Reason, x.unmet(need))
 	}
 	if !x.deadline.IsZero() && time.Now().After(x.deadline) {
-		o.Reason = fmt.Sprintf("the budget of %s is used up", x.options.Budget)
+		o.Reason = fmt.Sprintf("the time budget of %s is used up", x.options.Budget)
 	}
 
 	if o.Reason == "" {

@@ -139,7 +139,7 @@ func (p *caseEnv) prepare(a *attachment) {
 		r := p.do(p.deriveRequest(plugin, cni.CommandAdd, a))
 		p.recordAnswer(r)
 		if !r.succeeded() || r.document() == nil {
-			p.skip("needs plugin %s before it in the list to work, and it failed: %s", plugin.text("type"), r)
+			p.skip("needs the preceding plugin %s to work, but it failed: %s", plugin.text("type"), r)
 		}
 		a.previous = r.document()
 	}
@@ -211,8 +211,8 @@ func (p *caseEnv) call(r *request) (reply, error) {
 
 	p.log(r, got)
 	if got.timedOut && p.ctx.Err() == nil {
-		p.note("%s gave no answer within %s; if the plugin is slow, and does not hang, give it more time, "+
-			"with -timeout or Options.Timeout", got.what(), got.limit)
+		p.note("%s gave no answer within %s; if the plugin is just slow, raise -timeout or Options.Timeout",
+			got.what(), got.limit)
 	}
 	return got, cmp.Or(err, finish(got))
 }
@@ -229,7 +229,7 @@ func (p *caseEnv) log(r *request, got reply) {
 		err = errors.Join(err, f.Close())
 	}
 	if err != nil {
-		p.note("a call of %s is not in the kept files: %v", got.what(), err)
+		p.note("cannot save a call of %s: %v", got.what(), err)
 	}
 }
 
@@ -344,9 +344,9 @@ func (r reply) String() string {
 	case r.timedOut:
 		fmt.Fprintf(&s, "no answer within %s", r.limit)
 	case r.tooLong:
-		fmt.Fprintf(&s, "%s printed more than %d MB, and was ended", r.plugin, outputLimit>>20)
+		fmt.Fprintf(&s, "%s printed more than %d MB, and was killed", r.plugin, outputLimit>>20)
 	case r.exit < 0:
-		s.WriteString("ended by a signal")
+		s.WriteString("killed by a signal")
 	default:
 		fmt.Fprintf(&s, "exit status %d", r.exit)
 	}
@@ -408,19 +408,17 @@ func whyNotExecuted(head string, err error) string {
 	interpreter, _, _ := strings.Cut(strings.Trim(strings.TrimPrefix(head, "#!"), " \t\n"), " ")
 	switch {
 	case script && strings.HasSuffix(head, "\r\n"):
-		return fmt.Sprintf("its lines end with CR LF, so that the interpreter of its first line is %q; "+
-			"write the file with LF alone", interpreter)
+		return fmt.Sprintf("it has CRLF line endings, so its #! line names the interpreter %q; convert it to LF", interpreter)
 	case errors.Is(err, fs.ErrNotExist) && script:
-		return fmt.Sprintf("the interpreter %s, which its first line names, does not exist; install it, or name another",
+		return fmt.Sprintf("the interpreter %s in its #! line does not exist; install it, or use another",
 			interpreter)
 	case errors.Is(err, fs.ErrNotExist):
-		return "the loader that it was linked for is missing; " +
-			"link it statically (in Go with CGO_ENABLED=0), or install the loader"
+		return "its dynamic loader is missing; link it statically (in Go with CGO_ENABLED=0), or install the loader"
 	case errors.Is(err, fs.ErrPermission):
-		return "this user has no right to execute it, or its interpreter; " +
-			"see both, their directories, and whether a mount is noexec"
+		return "this user may not execute it or its interpreter; check the permissions of both and of their directories, " +
+			"and look for a noexec mount"
 	case errors.Is(err, syscall.ENOEXEC) && strings.HasPrefix(head, "\x7fELF"):
-		return "it is an executable for another machine; build it for GOARCH=" + runtime.GOARCH
+		return "it was built for another architecture; build it for GOARCH=" + runtime.GOARCH
 	case errors.Is(err, syscall.ENOEXEC):
 		return "it is not an executable file and does not name an interpreter; begin it with #!/bin/sh, or the like"
 	}

@@ -47,21 +47,21 @@ func TestPluginThatCannotBeExecuted(t *testing.T) {
 	for name, c := range map[string]struct{ content, want string }{
 		"no interpreter": {
 			"#!/nowhere/python -u\n",
-			"the interpreter /nowhere/python, which its first line names, does not exist; install it, or name another",
+			"the interpreter /nowhere/python",
 		},
-		"bad interpreter": {"#!/etc/passwd\n", "this user has no right to execute it, or its interpreter; see both"},
+		"bad interpreter": {"#!/etc/passwd\n", "this user may not execute it"},
 		"CR LF": {
 			"#!/bin/sh\r\nexit 0\r\n",
-			`its lines end with CR LF, so that the interpreter of its first line is "/bin/sh\r"; write the file with LF alone`,
+			`it has CRLF line endings, so its #! line names the interpreter "/bin/sh\r"`,
 		},
 		"no first line": {
 			"echo {}\n", "it is not an executable file and does not name an interpreter; begin it with #!/bin/sh, or the like",
 		},
 		"another machine": {
-			linked(t, elf.EM_68K), "it is an executable for another machine; build it for GOARCH=" + runtime.GOARCH,
+			linked(t, elf.EM_68K), "it was built for another architecture; build it for GOARCH=" + runtime.GOARCH,
 		},
 		"no loader": {
-			linked(t, machine), "the loader that it was linked for is missing; link it statically (in Go with CGO_ENABLED=0)",
+			linked(t, machine), "its dynamic loader is missing; link it statically (in Go with CGO_ENABLED=0)",
 		},
 	} {
 		t.Run(name, func(t *testing.T) {
@@ -112,8 +112,8 @@ func TestPluginThatStopsBeingExecutable(t *testing.T) {
 	testenv.Tool(t, "sh")
 	for first, want := range map[string]string{
 		`printf '#!/nowhere/sh\n' >'DIR/new'; chmod +x 'DIR/new'; mv 'DIR/new' 'DIR/spoiled'`: "DIR/spoiled cannot be " +
-			"executed: the interpreter /nowhere/sh, which its first line names, does not exist; " +
-			"install it, or name another: fork/exec DIR/spoiled: no such file or directory",
+			"executed: the interpreter /nowhere/sh in its #! line does not exist; install it, or use another: " +
+			"fork/exec DIR/spoiled: no such file or directory",
 		`rm 'DIR/spoiled'`: `no executable "spoiled" in DIR`, // which CNI_PATH and the target have, and which is named once
 	} {
 		dir := t.TempDir()
@@ -214,7 +214,7 @@ func TestPluginThatPrintsForEver(t *testing.T) {
 		require.Less(t, report.Took, 5*time.Minute)
 		require.Equal(t, []string{"protocol/result"}, verdicts(report, cnitest.Broken))
 		for _, o := range report.Outcomes {
-			require.Contains(t, o.Seen+o.Reason, "chatty printed more than 1 MB, and was ended", o.ID())
+			require.Contains(t, o.Seen+o.Reason, "chatty printed more than 1 MB, and was killed", o.ID())
 		}
 	}
 }

@@ -77,7 +77,7 @@ func parseDocument(data []byte) (document, error) {
 	}
 
 	if _, err := decoder.Token(); !errors.Is(err, io.EOF) {
-		return nil, errors.New("has data behind the object")
+		return nil, errors.New("has data after the object")
 	}
 	return d, nil
 }

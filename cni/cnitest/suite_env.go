@@ -116,7 +116,7 @@ func (p *caseEnv) close() {
 		p.keepFiles()
 	}
 	if err := removeTree(p.caseDir); err != nil {
-		p.note("a directory of a case is left: %v", err)
+		p.note("cannot remove a case's directory: %v", err)
 	}
 }
 
@@ -127,7 +127,7 @@ func (p *caseEnv) keepFiles() {
 		err = os.CopyFS(dir, os.DirFS(p.caseDir))
 	}
 	if err != nil {
-		p.note("the files of %s are not kept in full: %v", p.id, err)
+		p.note("cannot save all files of %s: %v", p.id, err)
 		return
 	}
 	p.note("the files and calls of %s are in %s", p.id, dir)
@@ -135,7 +135,7 @@ func (p *caseEnv) keepFiles() {
 
 func (p *caseEnv) killProcessesIn(n *Namespace) {
 	if _, err := n.EndProcesses(0); err != nil && !errors.Is(err, os.ErrClosed) {
-		p.note("a process that a plugin left could not be ended: %v", err)
+		p.note("cannot kill a process that a plugin left behind: %v", err)
 	}
 }
 
@@ -313,7 +313,7 @@ func (p *caseEnv) removeNetns(a *attachment) {
 				return p.heldBy(held)
 			}
 			if time.Since(began) > netnsRemovalTimeout {
-				return fmt.Errorf("the namespace of a container is not gone after %s; see whether it is mounted",
+				return fmt.Errorf("a container's namespace still exists after %s; check whether it is mounted",
 					netnsRemovalTimeout)
 			}
 		}
@@ -330,11 +330,12 @@ func (p *caseEnv) heldBy(held []string) error {
 		if p.target.Setup != "" && !slices.ContainsFunc(held, otherHolder) {
 			return abort{
 				verdict: Skipped,
-				reason:  "the namespace of the container cannot end before DEL: the daemon " + d.Command + " keeps it open",
+				reason:  "the container's namespace cannot be destroyed before DEL: the daemon " + d.Command + " keeps it open",
 			}
 		}
 	}
-	return fmt.Errorf("the namespace of a container stays as long as it is open: close %s", strings.Join(held, " and "))
+	return fmt.Errorf("a container's namespace cannot be destroyed while it is open: close %s",
+		strings.Join(held, " and "))
 }
 
 // netnsRemovalTimeout is generous, because a single kernel thread removes the namespaces of the whole machine.

@@ -39,7 +39,7 @@ func addUplink(node *Namespace) error {
 		return connect(c, uplink, uplinkAddress, true /* defaultRoute */)
 	})
 	if err != nil {
-		return fmt.Errorf("give the node an uplink: %w", err)
+		return fmt.Errorf("create the node's uplink: %w", err)
 	}
 	return nil
 }
@@ -106,10 +106,10 @@ func (p *caseEnv) fakePreviousPlugin(a *attachment) error {
 	}
 
 	if err := p.node.withConn(outside); err != nil {
-		return fmt.Errorf("make an interface for the plugin to work on: %w", err)
+		return fmt.Errorf("create an interface for the plugin to work on: %w", err)
 	}
 	if err := a.ns.withConn(inside); err != nil {
-		return fmt.Errorf("give the interface an address: %w", err)
+		return fmt.Errorf("add an address to the interface: %w", err)
 	}
 
 	encoded, err := r.Encode(a.version)

@@ -16,7 +16,7 @@ func (p *caseEnv) chooseVersion() {
 	x := p.suite
 	answer := p.askVersions(x.target.Plugin)
 	if answer.timedOut {
-		p.must(fmt.Errorf("VERSION got no answer within %s, so that nothing else is tried", x.options.Timeout))
+		p.must(fmt.Errorf("VERSION got no answer within %s, so nothing else is tried", x.options.Timeout))
 	}
 
 	x.versions, x.version = answer.versions(), x.net.version
@@ -24,23 +24,24 @@ func (p *caseEnv) chooseVersion() {
 
 	switch {
 	case len(x.versions) == 0:
-		x.note("VERSION lists no versions (%s); the requests have the version of the configuration, else 1.0.0", answer)
+		x.note("VERSION lists no versions (%s); the requests use the configuration's version, or else 1.0.0", answer)
 		x.version = cmp.Or(x.version, "1.0.0")
 		x.versions = []string{x.version}
 	case x.version == "":
 		x.version = newest(x.versions)
 		if x.version == "" {
-			p.must(fmt.Errorf("it speaks %s, and the kit %v", printable(fmt.Sprint(x.versions)), cni.SupportedVersions()))
+			p.must(fmt.Errorf("the plugin supports CNI %s, but the suite supports only %v",
+				printable(fmt.Sprint(x.versions)), cni.SupportedVersions()))
 		}
 		if x.limit.below(x.version) {
 			x.version, x.versionReason = x.limit.version, ": "+x.limit.String()
-			x.note("the requests have version %s%s", x.version, x.versionReason)
+			x.note("the requests use version %s%s", x.version, x.versionReason)
 		}
 	case !slices.Contains(x.versions, x.version):
-		x.note("the configuration has cniVersion %s, which the requests have too, and VERSION lists %v only: "+
-			"one of the two is wrong", x.version, x.versions)
+		x.note("the configuration and the requests use cniVersion %s, but VERSION lists only %v: one of the two is wrong",
+			x.version, x.versions)
 	case x.version < newest(x.versions):
-		x.versionReason = ", as configured; leave its cniVersion out for the newest that the plugin speaks"
+		x.versionReason = ", as configured; omit cniVersion to use the newest that the plugin supports"
 	}
 }
 
@@ -73,7 +74,7 @@ type versionLimit struct{ delegate, version string }
 func (l versionLimit) below(v string) bool { return l.version != "" && l.version < v }
 
 func (l versionLimit) String() string {
-	return fmt.Sprintf("%s is the newest version that %s speaks, which the plugin calls", l.version, l.delegate)
+	return fmt.Sprintf("%s is the newest version that the delegate %s supports", l.version, l.delegate)
 }
 
 // versions returns the list in an answer to VERSION.
@@ -196,7 +197,7 @@ func (p *caseEnv) trackOccupancy(r *request) func(reply) error {
 			o.names = slices.DeleteFunc(o.names, func(n string) bool { return n == name })
 		case command != cni.CommandAdd || got.succeeded() || own < 0:
 		case slices.ContainsFunc(o.names, func(n string) bool { return n != name }):
-			return abort{verdict: Skipped, reason: "needs a second attachment, and the network has room for one"}
+			return abort{verdict: Skipped, reason: "needs a second attachment, but the network supports only one"}
 		default:
 			o.names = slices.Delete(o.names, own, own+1)
 		}
@@ -205,9 +206,9 @@ func (p *caseEnv) trackOccupancy(r *request) func(reply) error {
 }
 
 // skelFix is the fix for a fault that a plugin inherits.
-const skelFix = "none in the plugin: this comes from skel, the package of github.com/containernetworking/cni " +
-	"that it is built on, and runtimes tolerate it; github.com/cnikit/cnikit/cni/fromskel runs the same " +
-	"callbacks without it"
+const skelFix = "the plugin is not at fault: this comes from skel, " +
+	"the package of github.com/containernetworking/cni that it is built on, and runtimes tolerate it; " +
+	"github.com/cnikit/cnikit/cni/fromskel runs the same callbacks without it"
 
 // faultOrSkel records a fault. Set typical if every plugin built on skel has it: for such a plugin, it then counts as
 // inherited.
@@ -234,8 +235,9 @@ func (p *caseEnv) expectOptional(variable string, r *request) {
 }
 
 // prevResultHint is the fix for a plugin that is examined with the wrong profile.
-const prevResultHint = "The plugin requires a prevResult: if it is chained, examine it with -profile chained " +
-	"(Target.Profile: cnitest.ProfileChained), or put the plugin before it in a list."
+const prevResultHint = "The plugin requires a prevResult: if it is chained, " +
+	"examine it with -profile chained (Target.Profile: cnitest.ProfileChained), " +
+	"or use a conflist with another plugin before it."
 
 // hintPrevResult suggests the chained profile, ahead of other fixes, if ADD failed for lack of a prevResult.
 func (p *caseEnv) hintPrevResult(got reply) {

@@ -223,8 +223,8 @@ func TestHangingADD(t *testing.T) {
 			assert.Contains(t, o.Seen, "ADD: no answer within")
 		}
 	}
-	assert.Contains(t, r.Notes, "mute ADD gave no answer within 30s; "+
-		"if the plugin is slow, and does not hang, give it more time, with -timeout or Options.Timeout")
+	assert.Contains(t, r.Notes,
+		"mute ADD gave no answer within 30s; if the plugin is just slow, raise -timeout or Options.Timeout")
 	assert.Contains(t, skipped(r, "add/repeated"),
 		"needs mute ADD to work, and it hangs: no answer within 30s; see protocol/result")
 	assert.Contains(t, skipped(r, "faults/killed-add"), "it hangs")
@@ -310,7 +310,7 @@ func TestConfigurationsOfOlderVersions(t *testing.T) {
 					o.ID(), o.Seen, o.Reason)
 			}
 			for _, id := range skips {
-				assert.Contains(t, skipped(r, id), "the requests have "+version+", as configured; leave its cniVersion out", id)
+				assert.Contains(t, skipped(r, id), "the requests use "+version+", as configured; omit cniVersion", id)
 			}
 			assert.Contains(t, verdicts(r, cnitest.Kept), "results/1.1.0", "it uses the version of the case")
 			assert.Contains(t, verdicts(r, cnitest.Kept), "delegation/result")
@@ -335,12 +335,12 @@ func TestDelegateOfOlderVersions(t *testing.T) {
 		return r
 	}
 
-	const why = "1.0.0 is the newest version that old-ipam speaks, which the plugin calls"
+	const why = "1.0.0 is the newest version that the delegate old-ipam supports"
 	r := examine("")
-	assert.Equal(t, []string{"the requests have version 1.0.0: " + why}, r.Notes)
+	assert.Equal(t, []string{"the requests use version 1.0.0: " + why}, r.Notes)
 	assert.Equal(t, []string{"results/1.0.0"}, verdicts(r, cnitest.Kept))
 	assert.Equal(t, why, skipped(r, "results/1.1.0"))
-	assert.Equal(t, "STATUS and GC are there since version 1.1.0, and the requests have 1.0.0: "+why,
+	assert.Equal(t, "STATUS and GC need CNI 1.1.0 or later, but the requests use 1.0.0: "+why,
 		skipped(r, "status/ready"))
 
 	r = examine(`"cniVersion": "1.1.0", `)
@@ -358,15 +358,15 @@ func TestConfigurationOfAVersionThatIsNotSpoken(t *testing.T) {
 	require.NoError(t, err)
 	require.Len(t, r.Notes, 1)
 	assert.Contains(t, r.Notes[0],
-		"the configuration has cniVersion 0.5.0, which the requests have too, and VERSION lists [0.1.0 ")
+		"cniVersion 0.5.0, but VERSION lists only [0.1.0 ")
 }
 
 // TestChainedPluginExaminedAsAnother checks that the report explains how to examine the
 // plugin.
 func TestChainedPluginExaminedAsAnother(t *testing.T) {
 	testenv.NetAdmin(t)
-	const hint = "The plugin requires a prevResult: if it is chained, examine it with -profile chained " +
-		"(Target.Profile: cnitest.ProfileChained), or put the plugin before it in a list"
+	const hint = "The plugin requires a prevResult: if it is chained, examine it with -profile chained (Target.Profile: " +
+		"cnitest.ProfileChained), or use a conflist with another plugin before it"
 	examine := func(msg, run string, profile cnitest.Profile) *cnitest.Report {
 		plugin := &cnitest.Scripted{Replies: map[cni.Command]cnitest.Reply{
 			cni.CommandAdd: {Stdout: `{"cniVersion": "1.0.0", "code": 7, "msg": "` + msg + `"}`, Exit: 1},

@@ -69,11 +69,11 @@ func (p *caseEnv) setRanges(subnets ...string) {
 func (p *caseEnv) exhaust() *attachment {
 	if !p.hostLocal() {
 		if !p.distinctPool().finite {
-			p.skip("needs addresses that can be used up, and %d ADDs succeeded; configure a smaller pool", largestPool)
+			p.skip("needs a pool that can be exhausted, but %d ADDs succeeded; configure a smaller pool", largestPool)
 		}
 		a := p.attached()
 		if _, full := p.fillPool(largestPool, a); !full {
-			p.skip("needs addresses that can be used up, and ADD does not fail")
+			p.skip("needs a pool that can be exhausted, but ADD does not fail")
 		}
 		return a
 	}
@@ -81,7 +81,7 @@ func (p *caseEnv) exhaust() *attachment {
 	p.setRanges(smallSubnet)
 	a := p.attached()
 	if got := p.needAnswer(p.add(p.container())); got.succeeded() {
-		p.skip("needs a range of addresses that can be used up, and a second ADD from %s succeeded: %s", smallSubnet, got)
+		p.skip("needs a range that can be exhausted, but a second ADD from %s succeeded: %s", smallSubnet, got)
 	}
 	return a
 }
@@ -112,7 +112,7 @@ func (p *caseEnv) usePool() *pool {
 func (p *caseEnv) distinctPool() *pool {
 	pool := p.usePool()
 	if pool.repeats {
-		p.skip("needs an address of its own for each container; see ipam/distinct")
+		p.skip("needs a distinct address for each container; see ipam/distinct")
 	}
 	return pool
 }

@@ -46,7 +46,7 @@ func (p *caseEnv) skipIfReported(end abort, others ...string) {
 	}
 
 	if omitted != "" {
-		reason := end.reason + "; see " + omitted + ", which this run leaves out"
+		reason := end.reason + "; see " + omitted + ", which this run skips"
 		panic(abort{verdict: FailedToRun, reason: reason, call: end.call})
 	}
 }

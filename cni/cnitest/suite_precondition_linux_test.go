@@ -239,7 +239,7 @@ func TestFailureIsNotHiddenBySelection(t *testing.T) {
 	r, err := cnitest.Examine(t.Context(), target, o)
 	require.NoError(t, err)
 	require.Equal(t, cnitest.FailedToRun, r.Verdict())
-	assert.Contains(t, r.Outcomes[1].Reason, "see del/succeeds, which this run leaves out")
+	assert.Contains(t, r.Outcomes[1].Reason, "see del/succeeds, which this run skips")
 
 	o.Skip = "^del/succeeds$"
 	r, err = cnitest.Examine(t.Context(), target, o)

@@ -109,7 +109,7 @@ func (t Target) withDefaults() (Target, *network, error) {
 	}
 
 	if t.Handler == nil && len(t.Path) == 0 {
-		return t, nil, errors.New("target has neither Path, the directories with its executable, nor a Handler")
+		return t, nil, errors.New("the target needs either Path (the directories with its executable) or Handler")
 	}
 	return t, net, nil
 }
@@ -210,7 +210,7 @@ var defaults = map[string]string{
 
 // noDefaultReasons has the well-known types without a default, with the reason.
 var noDefaultReasons = map[string]string{
-	"dhcp":        "it needs its daemon, a DHCP server, and a plugin that makes the interface and delegates to it",
+	"dhcp":        "it needs its daemon, a DHCP server, and a plugin that creates the interface and delegates to it",
 	"host-device": "it moves a device of the node, and each container needs one of its own",
 	"flannel":     "it needs the subnet file that the flannel daemon writes",
 	"multus":      "it needs Kubernetes, or a configuration that names its delegates",
@@ -222,5 +222,5 @@ var noDefaultReasons = map[string]string{
 	"aws-cni":     "it needs the agent of its node",
 	"ovs":         "it needs Open vSwitch",
 	"sriov":       "it moves a device of the node, and each container needs one of its own",
-	"bond":        "it joins interfaces that other plugins have made in the container",
+	"bond":        "it bonds interfaces that other plugins have created in the container",
 }

@@ -65,7 +65,7 @@ func TestKnownTargetOfOtherTypes(t *testing.T) {
 // TestConfigurationAsPeopleSaveIt checks that the kit reads a configuration as cnisanity does.
 func TestConfigurationAsPeopleSaveIt(t *testing.T) {
 	for config, want := range map[string]string{
-		"\ufeff" + `{"type": "a"}`:        "target has neither Path",
+		"\ufeff" + `{"type": "a"}`:        "either Path",
 		"{\n\"type\": \"a\",}":            "line 2, column 13",
 		`{"Plugins": [{"type": "b"}]}`:    `plugins does not have an entry of type "a"`,
 		`{"plugins": [{"type": "a"}, 7]}`: "plugins[1] is not an object",

@@ -141,7 +141,7 @@ func TestBudget(t *testing.T) {
 	require.Len(t, r.Outcomes, 5)
 	for _, o := range r.Outcomes {
 		require.Equal(t, cnitest.Skipped, o.Verdict)
-		require.Equal(t, "the budget of 1ns is used up", o.Reason)
+		require.Equal(t, "the time budget of 1ns is used up", o.Reason)
 	}
 	require.Empty(t,
 		verdicts(examine(t, passing(), cnitest.Options{Run: "^version/", Budget: time.Hour}), cnitest.Skipped))

@@ -31,7 +31,7 @@ const seedVariable = "CNITEST_SEED"
 func Run(t *testing.T, target Target, o Options) {
 	t.Helper()
 	if testing.Short() {
-		t.Skip("examining a plugin takes its time; run the test without -short")
+		t.Skip("the conformance suite is slow; run the test without -short")
 	}
 
 	o, err := o.withEnvSeed()
@@ -71,10 +71,10 @@ func (x *suite) logSummary(t *testing.T, outcomes []Outcome) {
 	}
 
 	if len(warned) > 0 {
-		t.Logf("warned, which Options.Strict makes a failure: %s", strings.Join(warned, ", "))
+		t.Logf("Options.Strict treats these warnings as failures: %s", strings.Join(warned, ", "))
 	}
 	if len(inherited) > 0 {
-		t.Logf("warned, because of skel: %s", strings.Join(inherited, ", "))
+		t.Logf("warnings caused by skel: %s", strings.Join(inherited, ", "))
 	}
 }
 
@@ -130,7 +130,7 @@ func rerunCommand(test string, seed uint64) string {
 	for i, part := range parts {
 		parts[i] = "^" + regexp.QuoteMeta(part) + "$"
 	}
-	return fmt.Sprintf("this case again: %s=%d go test -run '%s'", seedVariable, seed, strings.Join(parts, "/"))
+	return fmt.Sprintf("to rerun this case: %s=%d go test -run '%s'", seedVariable, seed, strings.Join(parts, "/"))
 }
 
 // Lifecycle is a container runtime for the unit tests of a plugin. It has one container on
@@ -214,7 +214,7 @@ func (l *Lifecycle) Run() (result *cni.Result, err error) {
 			err = catchAbort(func() {
 				if left := l.env.settledDiff(before, l.attachment); left != "" {
 					l.env.must(fmt.Errorf(
-						"a container's life changed the node or its namespace (+ left behind, - removed):\n%s", left))
+						"a container's lifecycle changed the node or its namespace (+ left behind, - removed):\n%s", left))
 				}
 			})
 		}

@@ -69,13 +69,13 @@ func TestRun(t *testing.T) {
 			require.Error(t, err)
 			require.Contains(t, out, "seed 5\n")
 			require.Contains(t, out, "--- FAIL: TestRun/version/echo")
-			require.Contains(t, out, "this case again: CNITEST_SEED=5 go test -run '^TestRun$/^version$/^echo$'\n")
+			require.Contains(t, out, "to rerun this case: CNITEST_SEED=5 go test -run '^TestRun$/^version$/^echo$'\n")
 			if mode == "strict" {
 				require.Contains(t, out, "--- FAIL: TestRun/version/known")
 				return
 			}
 			require.NotContains(t, out, "--- FAIL: TestRun/version/known")
-			require.Contains(t, out, "warned, which Options.Strict makes a failure: version/known\n")
+			require.Contains(t, out, "Options.Strict treats these warnings as failures: version/known\n")
 		})
 	}
 	t.Run("one case", func(t *testing.T) {
@@ -87,7 +87,7 @@ func TestRun(t *testing.T) {
 		out, err := runAgain(t, "racing", "5", "^TestRun$")
 		require.Error(t, err)
 		require.Contains(t, out, "/^add$'\n")
-		require.Contains(t, out, "no seed repeats a race: run it several times\n")
+		require.Contains(t, out, "a seed cannot reproduce a race: run it several times\n")
 	})
 	t.Run("versions with escapes", func(t *testing.T) {
 		out, err := runAgain(t, "escaping", "5", "^TestRun$/^version$/^known$", "-test.v")
@@ -139,7 +139,7 @@ func TestStrictReport(t *testing.T) {
 	require.Equal(t, cnitest.Broken, r.Verdict())
 	var text bytes.Buffer
 	require.NoError(t, r.WriteText(&text, cnitest.TextOptions{}))
-	require.Contains(t, text.String(), "breaks rules that should be kept")
+	require.Contains(t, text.String(), "breaks recommended rules")
 }
 
 func newLifecycle(t *testing.T, h cni.Handler) *cnitest.Lifecycle {

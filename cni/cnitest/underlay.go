@@ -33,7 +33,7 @@ func NewUnderlay(ns *Namespace, mtu int) (*Underlay, error) {
 		return startQuiet(c, underlayBridge)
 	})
 	if err != nil {
-		return nil, fmt.Errorf("make underlay in %s: %w", ns.name, err)
+		return nil, fmt.Errorf("create underlay in %s: %w", ns.name, err)
 	}
 	return &Underlay{ns: ns, mtu: mtu}, nil
 }

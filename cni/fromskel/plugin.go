@@ -197,7 +197,7 @@ func run(c call, fn callback) error {
 		}
 
 		if err := os.Setenv(v.key, v.value); err != nil {
-			return cni.Errorf(cni.CodeInvalidEnvironment, "%s=%q cannot stand in an environment: %w", v.key, v.value, err)
+			return cni.Errorf(cni.CodeInvalidEnvironment, "%s=%q is not a valid environment variable: %w", v.key, v.value, err)
 		}
 		defer os.Setenv(v.key, before) //nolint:errcheck // it stood there before
 	}
@@ -230,7 +230,7 @@ func stdinFor[C any](r *cni.Request[C], supported []string) []byte {
 		case r.PrevResult.CNIVersion != version:
 			converted, err := r.PrevResult.Encode(version)
 			if err != nil {
-				r.Log.Warn("prevResult is passed on as it is", "error", err)
+				r.Log.Warn("prevResult is passed on unchanged", "error", err)
 				break
 			}
 			members["prevResult"] = converted

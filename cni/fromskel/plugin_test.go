@@ -232,7 +232,7 @@ func TestErrorsKeepTheirText(t *testing.T) {
 		{"a wrapped one", fmt.Errorf("w: %w", types.NewError(11, "m", "d")), &cni.Error{
 			CNIVersion: "1.1.0", Code: 11, Msg: "w: m; d",
 		}},
-		{"one that is nil", none, nil},
+		{"nil handler", none, nil},
 	} {
 		t.Run(tt.name, func(t *testing.T) {
 			f := funcs()

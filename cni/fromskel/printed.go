@@ -47,7 +47,7 @@ func findResult(printed []byte) (result, rest []byte, err error) {
 			cni.Errorf(cni.CodeInternal, "the Add callback printed no result; types.PrintResult prints one")
 	case len(found) > 1:
 		return nil, bytes.TrimSpace(printed),
-			cni.Errorf(cni.CodeInternal, "the Add callback printed %d results or errors; it may print one", len(found))
+			cni.Errorf(cni.CodeInternal, "the Add callback printed %d results or errors; it must print only one", len(found))
 	}
 
 	d := found[0]

@@ -16,7 +16,7 @@ func redirect() (restore func() []byte, err error) {
 	stdout := int(os.Stdout.Fd())
 	fd, err := unix.MemfdCreate("stdout", unix.MFD_CLOEXEC) // since Linux 3.17
 	if err != nil {
-		return nil, fmt.Errorf("make a file in memory: %w", err)
+		return nil, fmt.Errorf("create in-memory file: %w", err)
 	}
 	memory := os.NewFile(uintptr(fd), "stdout")
 

@@ -43,8 +43,8 @@ func BorrowLink[C any](ctx context.Context, r *cni.Request[C], plugin string, ma
 
 	record := loan{owner: owner(r, plugin), was: link}.alias()
 	if over := len(record) - maxAlias; over > 0 {
-		return fmt.Errorf("network name %q, container ID %q and the alias of %q have %d bytes too many together to "+
-			"mark the interface with them", r.Network, r.ContainerID, link.Name, over)
+		return fmt.Errorf("network name %q, container ID %q and the current alias of %q are together %d bytes too long for "+
+			"an interface alias", r.Network, r.ContainerID, link.Name, over)
 	}
 
 	r.Undo("move of "+link.Name, func(ctx context.Context) error { return ReturnLinks(ctx, r, plugin) })
@@ -76,7 +76,7 @@ func chooseLink(node *netif.Namespace, match func(netif.Link) bool) (chosen neti
 	}
 
 	if chosen.Index == 0 {
-		return netif.Link{}, fmt.Errorf("%w on the node; a container may have it", netif.ErrNotFound)
+		return netif.Link{}, fmt.Errorf("%w on the node; it may have been moved into a container", netif.ErrNotFound)
 	}
 	return chosen, nil
 }
@@ -124,7 +124,8 @@ func ReturnLinks[C any](ctx context.Context, r *cni.Request[C], plugin string) e
 		if e := l.restore(node.On(link), link); !errors.Is(e, netif.ErrExists) {
 			err = errors.Join(err, e)
 		} else if r.Log != nil { // failing would not free the name, so warn and keep the record
-			r.Log.Warn("another interface has the former name of a returned one", "interface", link.Name, "name", l.was.Name)
+			r.Log.Warn("cannot restore the name of an interface that is back on the node: the name is in use",
+				"interface", link.Name, "name", l.was.Name)
 		}
 	}
 	return errors.Join(moveErr, err)

@@ -100,7 +100,7 @@ func TestBorrowedLinkIsRestored(t *testing.T) {
 	require.True(t, node.restored())
 
 	_, err = node.borrow(strings.Repeat("c", 230), pod)
-	require.ErrorContains(t, err, "bytes too many")
+	require.ErrorContains(t, err, "bytes too long")
 	require.True(t, node.restored())
 }
 

@@ -127,8 +127,8 @@ func (n Network) validate(needsBridge bool) error {
 			"tunnelDevice", n.TunnelDevice, unless(n.TunnelDevice == "", names.NewInterface(n.TunnelDevice)),
 			"use the name of the tunnel's device, up to 15 characters",
 		},
-		{"type", n.BridgeType, names.Plugin(n.BridgeType), "give its name without a path"},
-		{"ipam.type", n.IPAMType, names.Plugin(n.IPAMType), "give its name without a path"},
+		{"type", n.BridgeType, names.Plugin(n.BridgeType), "use its name without a path"},
+		{"ipam.type", n.IPAMType, names.Plugin(n.IPAMType), "use its name without a path"},
 		{
 			"ipam.dataDir", n.DataDir, unless(n.DataDir == "" || filepath.IsAbs(n.DataDir), "is not an absolute path"),
 			"start it with a slash",
@@ -160,7 +160,7 @@ func (n Network) validateMTU() error {
 
 	if n.MTU != 0 && (n.MTU < lowest || n.MTU > maxMTU) {
 		return &cni.FieldError{Key: "mtu", Value: n.MTU, Reason: fmt.Sprintf("is not between %d and %d", lowest, maxMTU),
-			Fix: "use the underlay's MTU less the overhead of the tunnel, or 0 to leave it to the plugin"}
+			Fix: "use the underlay's MTU minus the tunnel overhead, or 0 for the plugin's default"}
 	}
 	return nil
 }
@@ -168,7 +168,7 @@ func (n Network) validateMTU() error {
 func (n Network) validateSubnets() error {
 	if len(n.Subnets) == 0 {
 		return &cni.FieldError{
-			Key: "ipam.ranges", Value: []string{}, Reason: "is empty", Fix: "give a subnet of at least one family",
+			Key: "ipam.ranges", Value: []string{}, Reason: "is empty", Fix: "set at least one IPv4 or IPv6 subnet",
 		}
 	}
 
@@ -205,13 +205,13 @@ func (s Subnet) validate(key string) error {
 
 	switch {
 	case !p.IsValid():
-		return fault("is not a prefix", "give an address and a length, such as 10.1.2.0/24")
+		return fault("is not a prefix", "use CIDR notation, such as 10.1.2.0/24")
 	case p.Addr().Is4In6():
-		return fault("is an IPv4 prefix in IPv6 form", "give it as IPv4")
+		return fault("is an IPv4 prefix in IPv6 form", "write it as IPv4")
 	case p != p.Masked():
 		return fault("has host bits set", "use "+p.Masked().String())
 	case p.Addr().BitLen()-p.Bits() < 2:
-		return fault("has no room for a gateway and a pod", "use at least four addresses")
+		return fault("is too small for a gateway and a pod", "use at least four addresses")
 	}
 	return s.validateGateway(key)
 }
@@ -220,7 +220,7 @@ func (s Subnet) validate(key string) error {
 func (s Subnet) validateGateway(key string) error {
 	fault := func(reason string) error {
 		return &cni.FieldError{Key: key + ".gateway", Value: s.Gateway, Reason: reason,
-			Fix: "use an address of it that pods could have, such as " + s.Prefix.Addr().Next().String()}
+			Fix: "use a host address in the subnet, such as " + s.Prefix.Addr().Next().String()}
 	}
 
 	bothIPv6 := s.Prefix.Addr().Is6() && s.Gateway.Unmap().Is6()
@@ -244,7 +244,7 @@ func (n Network) validateChained() error {
 		if err != nil || names.Plugin(conf.Text("type")) != "" {
 			return &cni.FieldError{
 				Key: fmt.Sprintf("plugins[%d]", i+1), Value: string(raw), Reason: "is not the configuration of a plugin",
-				Fix: `give an object with a "type" that names an executable`,
+				Fix: `use an object with a "type" that names an executable`,
 			}
 		}
 	}

@@ -66,7 +66,7 @@ func ExampleConflist() {
 	})
 	fmt.Println(err)
 	// Output:
-	// ipam.ranges[0].gateway="10.9.9.1": is not in the subnet 10.1.2.0/24; use an address of it that pods could have, such as 10.1.2.1
+	// ipam.ranges[0].gateway="10.9.9.1": is not in the subnet 10.1.2.0/24; use a host address in the subnet, such as 10.1.2.1
 }
 
 // An operator uses other plugins: a template describes how their conflist depends on the network.

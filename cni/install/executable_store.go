@@ -56,7 +56,7 @@ func (s *programs) Observe(ctx context.Context) (map[string]program, error) {
 func (s *programs) initialState() map[string]program {
 	wanted := map[string]program{}
 	for _, name := range s.names {
-		wanted[name] = program{fault: fmt.Errorf("source of %s: not looked at yet", name)}
+		wanted[name] = program{fault: fmt.Errorf("source of %s: not read yet", name)}
 	}
 	return wanted
 }
@@ -132,7 +132,7 @@ func (s *programs) inspect(ctx context.Context, name string, r record) (*program
 		return nil, nil
 	}
 	if err != nil {
-		return nil, fmt.Errorf("look at executable: %w", err)
+		return nil, fmt.Errorf("inspect executable: %w", err)
 	}
 
 	p := program{mode: modeOf(info), size: info.Size()}
@@ -148,7 +148,7 @@ func (s *programs) inspect(ctx context.Context, name string, r record) (*program
 		return nil, nil
 	}
 	if err != nil {
-		return nil, fmt.Errorf("look at executable: %w", err)
+		return nil, fmt.Errorf("inspect executable: %w", err)
 	}
 
 	p.ownership = r.ownershipOf(name, p)
@@ -195,9 +195,9 @@ func (s *programs) Apply(ctx context.Context, name string, want program, _ *prog
 // foreignError returns the error for a name that a foreign file has taken.
 func (s *programs) foreignError(name string, p program, r record) error {
 	p.ownership = ours // so that String does not repeat what ErrForeign says
-	err := fmt.Errorf("install %s (%v): %w; remove it, or let it be replaced", s.path(name), p, ErrForeign)
+	err := fmt.Errorf("install %s (%v): %w; remove it, or allow the installer to replace it", s.path(name), p, ErrForeign)
 	if r.damage != nil {
-		err = fmt.Errorf("%w; if it was, that got lost with the %w", err, r.damage)
+		err = fmt.Errorf("%w; ownership cannot be verified because of the damaged %w", err, r.damage)
 	}
 	return err
 }
@@ -214,7 +214,7 @@ func (s *programs) probePlugins(ctx context.Context, names []string) error {
 			continue
 		}
 		if _, err := askVersions(ctx, nil, s.from, filepath.Base(s.sourcePath(name))); err != nil {
-			return fmt.Errorf("install into %s: %s does not answer VERSION: %w; the installed programs stay; "+
+			return fmt.Errorf("install into %s: %s does not answer VERSION: %w; the installed programs are unchanged; "+
 				"use a release that runs on this host",
 				s.dir, s.sourcePath(name), err)
 		}
@@ -420,8 +420,8 @@ func (s *programs) uninstallUnknown(r record) error {
 	if len(names) == 0 || s.fallback {
 		return s.removeFile(s.recordName())
 	}
-	return fmt.Errorf("uninstall %s from %s: the list of installed files is lost with the %w; "+
-		"remove them by hand if they are this program's, and the record",
+	return fmt.Errorf("uninstall %s from %s: ownership cannot be verified because of the damaged %w; "+
+		"remove the files by hand if this program installed them, then remove the record",
 		strings.Join(names, ", "), s.dir, r.damage)
 }
 
@@ -435,7 +435,7 @@ func lockDir(ctx context.Context, dir string, create bool) (*os.File, error) {
 	open := func() (*os.File, error) {
 		if create {
 			if err := disk.MakeDir(dir, 0o755); err != nil {
-				return nil, fmt.Errorf("make directory: %w", err)
+				return nil, fmt.Errorf("create directory: %w", err)
 			}
 		}
 		return os.Open(dir)
@@ -448,7 +448,7 @@ func lockDir(ctx context.Context, dir string, create bool) (*os.File, error) {
 	defer cancel()
 	lock, err := flock.Lock(ctx, 16*time.Millisecond, open)
 	if errors.Is(err, flock.ErrHeld) {
-		return nil, fmt.Errorf("%w; find the process that has the directory open, for instance by lsof %s", err, dir)
+		return nil, fmt.Errorf("%w; find the process that has the directory open, for example with lsof %s", err, dir)
 	}
 	return lock, err
 }

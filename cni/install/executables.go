@@ -82,7 +82,7 @@ func NewExecutables(name, dir string, o ExecutablesOptions) (*Executables, error
 	}
 	if !filepath.IsAbs(o.From) || filepath.Clean(o.From) == where.dir {
 		return nil, &cni.FieldError{Key: "from", Value: o.From, Reason: "is not the absolute path of another directory",
-			Fix: "name the directory of the programs to install"}
+			Fix: "set it to the directory of the programs to install"}
 	}
 	owner := cmp.Or(o.Owner, name)
 	if !isPlain(owner) {
@@ -231,7 +231,7 @@ func (p program) String() string {
 	}
 
 	return text + map[ownership]string{
-		interrupted: ", not noted yet",
+		interrupted: ", not recorded yet",
 		foreign:     ", not installed by this program",
 		leftover:    ", left over",
 		preferred:   ", not installed by this program",
@@ -242,9 +242,10 @@ func (p program) String() string {
 func checkSource(info fs.FileInfo) error {
 	switch {
 	case !info.Mode().IsRegular():
-		return errors.New("is not a regular file; give the directory of the executables")
+		return errors.New("is not a regular file; use a directory that contains only executables")
 	case info.Mode()&0o111 == 0:
-		return fmt.Errorf("has mode %v and is not executable; give it mode %v, or the directory of the executables",
+		return fmt.Errorf(
+			"has mode %v and is not executable; set its mode to %v, or use a directory that contains only executables",
 			info.Mode(), executable)
 	}
 	return nil
@@ -252,7 +253,7 @@ func checkSource(info fs.FileInfo) error {
 
 var (
 	// ErrForeign reports an existing file with the name of an executable that this program did not install.
-	ErrForeign = errors.New("is there and was not installed by this program")
+	ErrForeign = errors.New("exists and was not installed by this program")
 
 	// ErrChanged reports an executable that differs from the installed one.
 	ErrChanged = errors.New("was changed since it was installed")

@@ -344,7 +344,7 @@ func TestInstallWaitsForTheLock(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		began := time.Now()
 		_, err := lockDir(t.Context(), s.dir, false)
-		require.ErrorContains(t, err, "by lsof "+s.dir)
+		require.ErrorContains(t, err, "lsof "+s.dir)
 		require.WithinDuration(t, began.Add(lockTimeout), time.Now(), time.Second)
 	})
 	ended := make(chan error)
@@ -470,8 +470,8 @@ func TestVersionsOfTheRecord(t *testing.T) {
 		put(t, path, strings.Replace(string(text), `"version": 1,`, marker, 1), 0o644)
 		before := s.state(t)
 		if !known {
-			require.ErrorContains(t, s.open(t, takeOver).Install(t.Context()), "version 2 is not known")
-			require.ErrorContains(t, s.open(t).Cleanup(t.Context()), "version 2 is not known")
+			require.ErrorContains(t, s.open(t, takeOver).Install(t.Context()), "version 2 is not supported")
+			require.ErrorContains(t, s.open(t).Cleanup(t.Context()), "version 2 is not supported")
 			require.Equal(t, before, s.state(t))
 			continue
 		}

@@ -164,13 +164,13 @@ func TestInstallRefusesSources(t *testing.T) {
 		"dangling link": {func(path string) error { return os.Symlink("nothing", path) }, "source of b-plugin: stat "},
 		"a directory": {func(path string) error {
 			return os.Mkdir(path, 0o755)
-		}, "is not a regular file; give the directory of the executables"},
+		}, "is not a regular file"},
 		"not executable": {func(path string) error {
 			if err := os.WriteFile(path, nil, 0o644); err != nil {
 				return err
 			}
 			return os.Chmod(path, 0o644)
-		}, "has mode -rw-r--r-- and is not executable; give it mode"},
+		}, "has mode -rw-r--r-- and is not executable"},
 	} {
 		t.Run(rule, func(t *testing.T) {
 			s := newSite(t)
@@ -206,7 +206,7 @@ func TestInstallForeign(t *testing.T) {
 		err := s.open(t).Install(t.Context())
 		require.ErrorIs(t, err, ErrForeign)
 		require.ErrorContains(t, err, "install "+filepath.Join(s.dir, other)+" (-rwxr-xr-x, 6 bytes, sha256 ")
-		require.ErrorContains(t, err, "remove it, or let it be replaced")
+		require.ErrorContains(t, err, "remove it")
 		require.Equal(t, before, s.state(t))
 	})
 	t.Run("differs/an engine goes on with the rest", func(t *testing.T) {
@@ -291,7 +291,7 @@ func TestInstallWithALostRecord(t *testing.T) {
 
 			err := s.open(t).Cleanup(t.Context())
 			require.ErrorContains(t, err,
-				"uninstall a-plugin, b-plugin from "+s.dir+": the list of installed files is lost with the record ")
+				"uninstall a-plugin, b-plugin from "+s.dir+": ownership cannot be verified")
 			s.has(t, plugin, script("one"))
 
 			s.source(t, "two")

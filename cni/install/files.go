@@ -206,7 +206,7 @@ func (s *store) Apply(ctx context.Context, name string, f File, _ *File) error {
 
 	if s.makeDir {
 		if err := disk.MakeDir(s.dir, 0o755); err != nil {
-			return fmt.Errorf("make directory: %w", err)
+			return fmt.Errorf("create directory: %w", err)
 		}
 	}
 
@@ -281,7 +281,7 @@ func newFolder(dir string, names []string) (folder, error) {
 			&cni.FieldError{Key: "dir", Value: dir, Reason: "is not an absolute path", Fix: "start it with a slash"}
 	}
 	if len(names) == 0 {
-		return folder{}, &cni.FieldError{Key: "names", Value: names, Reason: "is empty", Fix: "name every file to manage"}
+		return folder{}, &cni.FieldError{Key: "names", Value: names, Reason: "is empty", Fix: "list every file to manage"}
 	}
 	for _, n := range names {
 		if err := checkPlain("names", n); err != nil {

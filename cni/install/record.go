@@ -62,8 +62,8 @@ func readRecord(path, owner string) (record, error) {
 	r := record{Version: recordVersion}
 	err = json.Unmarshal(text, &r)
 	if r.Version != recordVersion {
-		return empty, fmt.Errorf("read record %s: version %d is not known, only %d; "+
-			"use the release that wrote it, or remove it and let the programs be replaced",
+		return empty, fmt.Errorf("read record %s: version %d is not supported, only %d; use the release that wrote it, "+
+			"or remove it and allow the installer to replace the programs",
 			path, r.Version, recordVersion)
 	}
 

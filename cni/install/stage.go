@@ -37,7 +37,7 @@ func (s *programs) stage(ctx context.Context, name string, want program, r recor
 	}
 	if hex.EncodeToString(hash.Sum(nil)) != want.digest {
 		_ = os.Remove(staged) // best effort; we report the mismatch instead
-		return "", fmt.Errorf("%s changed while it was copied; the next look tries again", source.Name())
+		return "", fmt.Errorf("%s changed while it was copied; will retry", source.Name())
 	}
 
 	if info, err := os.Stat(staged); err == nil { // so that its other names can link to it without hashing it again

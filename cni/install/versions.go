@@ -87,7 +87,7 @@ func (v *Versions) Agree(ctx context.Context, conflist []byte) ([]byte, []error)
 		lacks := func(version string) bool { return !slices.Contains(versions, version) }
 		common = slices.DeleteFunc(common, lacks)
 		if i := slices.IndexFunc(wanted, lacks); err == nil && i >= 0 {
-			err = fmt.Errorf("plugin %q speaks no CNI %s, but %v", plugin, wanted[i], versions)
+			err = fmt.Errorf("plugin %q does not support CNI %s, only %v", plugin, wanted[i], versions)
 		}
 		if err != nil {
 			errs = append(errs, err)
@@ -182,7 +182,7 @@ func askVersions(ctx context.Context, builtin cni.Builtin, dir, plugin string) (
 		return nil, err
 	}
 	if len(answer.SupportedVersions) == 0 {
-		return nil, errors.New("the answer names none")
+		return nil, errors.New("the response lists no versions")
 	}
 	return answer.SupportedVersions, nil
 }

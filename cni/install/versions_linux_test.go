@@ -38,7 +38,7 @@ func TestVersionsThatAllPluginsSpeak(t *testing.T) {
 		{both, `{"type":"new","ipam":{"type":"new"}},{"type":"new"}`, both, ""},
 		{
 			both, `{"type":"new"},{"type":"old"}`, `"cniVersion":"1.0.0","cniVersions":["1.0.0"]`,
-			`plugin "old" speaks no CNI 1.1.0`,
+			`plugin "old" does not support CNI 1.1.0`,
 		},
 		{both, `{"type":"new","ipam":{"type":"old"}}`, `"cniVersion":"1.0.0","cniVersions":["1.0.0"]`, "old"},
 		{

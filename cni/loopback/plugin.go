@@ -23,7 +23,7 @@ type request = cni.Request[struct{}]
 // Plugin returns the plugin of type "loopback".
 func Plugin() cni.Plugin[struct{}] {
 	return cni.Plugin[struct{}]{
-		Type: "loopback", About: "loopback switches on the interface lo of a container",
+		Type: "loopback", About: "loopback brings up a container's lo interface",
 		Add: add, Del: del, Check: check, Status: cni.Ready[struct{}], GC: cni.NoState[struct{}],
 	}
 }
@@ -42,7 +42,7 @@ func add(_ context.Context, r *request) (*cni.Result, error) {
 	}
 
 	if !link.Up {
-		r.Undo("switch on lo", func(context.Context) error { return setDown(r.NetNS.Path) })
+		r.Undo("set lo up", func(context.Context) error { return setDown(r.NetNS.Path) })
 	}
 	if err := pod.On(link).SetUp(); err != nil {
 		return nil, err

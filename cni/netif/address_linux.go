@@ -279,7 +279,7 @@ func (i Interface) prepareIPv6(o AddressOptions, addrs []netip.Prefix) error {
 func (n *Namespace) enableIPv6(name string) error {
 	_, err := n.conn.SetSysctl(ipv6Key(name, "disable_ipv6"), "0")
 	if errors.Is(err, nl.ErrNotFound) {
-		return fmt.Errorf("add IPv6 address to %q: the kernel has IPv6 switched off: %w", name, errors.ErrUnsupported)
+		return fmt.Errorf("add IPv6 address to %q: IPv6 is disabled in the kernel: %w", name, errors.ErrUnsupported)
 	}
 	return err
 }

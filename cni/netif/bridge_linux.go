@@ -55,7 +55,7 @@ func (n *Namespace) EnsureBridge(b Bridge) (link Link, created bool, err error) 
 		}
 	}
 
-	return Link{}, false, fmt.Errorf("create bridge %q: something else creates and deletes it all the time", b.Name)
+	return Link{}, false, fmt.Errorf("create bridge %q: another process keeps creating and deleting it", b.Name)
 }
 
 func (n *Namespace) createBridge(b Bridge) (Link, error) {

@@ -34,13 +34,13 @@ func (d Device) Validate() error {
 	case !known:
 		return fmt.Errorf("unknown kind %q; use macvlan, ipvlan, vlan, dummy or ifb", d.Kind)
 	case d.Mode != "" && modes == nil:
-		return fmt.Errorf("mode %q: a %s does not have modes; leave it out", d.Mode, d.Kind)
+		return fmt.Errorf("mode %q: a %s does not have modes; omit it", d.Mode, d.Kind)
 	case d.Mode != "" && !slices.Contains(modes, d.Mode):
 		return fmt.Errorf("mode %q: is not a mode of %s; use one of %q", d.Mode, d.Kind, modes)
 	case d.VLAN < 0, d.VLAN > 4094, d.VLAN != 0 && d.Kind != "vlan":
 		return fmt.Errorf("VLAN %d: use 0 to 4094, and only for the kind vlan", d.VLAN)
 	case len(d.MAC) > 0 && d.Kind == "ipvlan":
-		return fmt.Errorf("MAC address %s: an ipvlan has the address of its parent; leave it out", d.MAC)
+		return fmt.Errorf("MAC address %s: an ipvlan has the address of its parent; omit it", d.MAC)
 	case len(d.MAC) > 0 && !isUnicastMAC(d.MAC):
 		return fmt.Errorf("MAC address %s: is not a unicast address of six bytes; use one such as 02:00:00:00:00:01", d.MAC)
 	case d.MTU != 0:

@@ -84,9 +84,9 @@ func (n *Namespace) kernelDevice(d Device) (nl.Device, error) {
 
 	switch needsParent := d.Kind != "dummy" && d.Kind != "ifb"; {
 	case needsParent && d.Parent == "":
-		return request, errors.New("the parent is missing; name the interface that carries the frames")
+		return request, errors.New("the parent is missing; set it to the underlying interface")
 	case !needsParent && d.Parent != "":
-		return request, fmt.Errorf("parent %q: this kind does not have one; leave it out", d.Parent)
+		return request, fmt.Errorf("parent %q: this kind does not have one; omit it", d.Parent)
 	case !needsParent:
 		return request, nil
 	}
@@ -105,7 +105,7 @@ func (n *Namespace) kernelDevice(d Device) (nl.Device, error) {
 func explainDevice(d Device, err error) error {
 	switch {
 	case errors.Is(err, nl.ErrExists) && d.Kind == "vlan":
-		return fmt.Errorf("%w: with that name, or for VLAN %d of %q", ErrExists, d.VLAN, d.Parent)
+		return fmt.Errorf("%w: the name is in use, or VLAN %d already exists on %q", ErrExists, d.VLAN, d.Parent)
 	case errors.Is(err, nl.ErrExists):
 		return ErrExists
 	}

@@ -47,7 +47,7 @@ func (e *RouteConflict) Error() string {
 	if e.Link != "" {
 		has += " through " + e.Link
 	}
-	return fmt.Sprintf("the route %s conflicts with one that is there: %s", e.Route, has)
+	return fmt.Sprintf("the route %s conflicts with an existing route: %s", e.Route, has)
 }
 
 // LockedError reports that another handle holds a lock.
@@ -57,7 +57,7 @@ type LockedError struct {
 }
 
 func (e *LockedError) Error() string {
-	holder := "by a process that is not seen from here, perhaps in a container"
+	holder := "by a process that is not visible from here, perhaps in a container"
 	if e.PID != 0 {
 		holder = fmt.Sprintf("by process %d", e.PID)
 	}

@@ -58,11 +58,11 @@ func CheckSetting(setting string) error {
 
 	for _, c := range parts[2] {
 		if (c < 'a' || c > 'z') && (c < '0' || c > '9') && c != '_' {
-			return fmt.Errorf("contains %q behind the second slash", c)
+			return fmt.Errorf("contains %q after the second slash", c)
 		}
 	}
 	if parts[2] == "" {
-		return fmt.Errorf("has no name behind the second slash")
+		return fmt.Errorf("has no name after the second slash")
 	}
 	return nil
 }

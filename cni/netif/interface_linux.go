@@ -77,7 +77,7 @@ func (i Interface) SetMTU(mtu int) error {
 	}
 
 	err := setAttr(i, "MTU", mtu, func(l Link) int { return l.MTU }, (*nl.Conn).SetMTU)
-	return explainErrno(err, unix.EINVAL, "the interface, or the interface below it, does not support that MTU")
+	return explainErrno(err, unix.EINVAL, "the interface or its parent does not support that MTU")
 }
 
 // SetMAC sets the MAC address. Some drivers refuse that while the interface is up.
@@ -92,7 +92,7 @@ func (i Interface) SetMAC(mac net.HardwareAddr) error {
 
 	err = setAttr(i.in.On(has), "MAC address", mac, func(l Link) net.HardwareAddr { return l.MAC }, (*nl.Conn).SetMAC)
 	err = explainErrno(err, unix.EADDRNOTAVAIL, "use a unicast address that is not zero")
-	return explainErrno(err, unix.EBUSY, "switch the interface off first")
+	return explainErrno(err, unix.EBUSY, "set the interface down first")
 }
 
 // SetName renames the interface. Before Linux 6.2 it must be down. The error matches
@@ -106,7 +106,7 @@ func (i Interface) SetName(name string) error {
 	if errors.Is(err, nl.ErrExists) {
 		return fmt.Errorf("rename %q to %q: %w", i.Name(), name, ErrExists)
 	}
-	return explainErrno(err, unix.EBUSY, "switch the interface off first")
+	return explainErrno(err, unix.EBUSY, "set the interface down first")
 }
 
 // setAttr writes one attribute of the interface. For [Namespace.WithUndo] it reads the old value first.

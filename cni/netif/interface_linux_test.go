@@ -116,9 +116,9 @@ func TestOwner(t *testing.T) {
 	})
 	t.Run("refused", func(t *testing.T) {
 		for words, change := range map[string]func(*netif.Owner){
-			`IfName="" is empty or has a colon`:      func(o *netif.Owner) { o.IfName = "" },
-			`Network="a:b" is empty or has a colon`:  func(o *netif.Owner) { o.Network = "a:b" },
-			"have 8 bytes too many together to mark": func(o *netif.Owner) { o.Network = strings.Repeat("n", 244) },
+			`IfName="" is empty or has a colon`:     func(o *netif.Owner) { o.IfName = "" },
+			`Network="a:b" is empty or has a colon`: func(o *netif.Owner) { o.Network = "a:b" },
+			"8 bytes too long":                      func(o *netif.Owner) { o.Network = strings.Repeat("n", 244) },
 		} {
 			bad := owner
 			change(&bad)

@@ -90,7 +90,7 @@ func (n *Namespace) resizePair(end netlink.Link, path string, mtu int) error {
 	defer other.Close()
 
 	if id, err := n.conn.NamespaceID(other.ns); err != nil || id != end.Attrs().NetNsID {
-		return errors.Join(fmt.Errorf("%s has become another namespace", path), err)
+		return errors.Join(fmt.Errorf("%s now refers to a different namespace", path), err)
 	}
 
 	peer, err := other.conn.LinkByIndex(end.Attrs().ParentIndex)

@@ -33,8 +33,7 @@ func (o Owner) Validate() error {
 	}
 
 	if n := len(o.Alias()); n > maxAlias {
-		return fmt.Errorf("network name %q and container ID %q have %d bytes too many together to "+
-			"mark the interface with them",
+		return fmt.Errorf("network name %q and container ID %q are together %d bytes too long for an interface alias",
 			o.Network, o.ContainerID, n-maxAlias)
 	}
 	return nil
@@ -64,7 +63,7 @@ func (n *Namespace) Find(o Owner) (Link, error) {
 			return link, nil
 		}
 	}
-	return Link{}, fmt.Errorf("interface with the mark %q: %w", o.Alias(), ErrNotFound)
+	return Link{}, fmt.Errorf("interface with the alias %q: %w", o.Alias(), ErrNotFound)
 }
 
 // Stale returns the interfaces that the plugin created for attachments of the network that

@@ -181,14 +181,14 @@ func (r Route) checkVia() *InvalidRoute {
 	case !r.hasGateway():
 		return nil
 	case r.Via.Zone() != "":
-		bad.Reason = "names an interface"
-		bad.Fix = "write " + r.Via.WithZone("").String() + ": the route has an interface of its own"
+		bad.Reason = "has an IPv6 zone"
+		bad.Fix = "write " + r.Via.WithZone("").String() + ": the route already specifies its interface"
 	case r.Via.Is4() != r.Dst.Addr().Is4():
 		bad.Reason = fmt.Sprintf("is not of the address family of %s", r.Dst)
 		bad.Fix = "use a gateway of the same family"
 	case r.Via.IsMulticast():
 		bad.Reason = "is not the address of a gateway"
-		bad.Fix = "leave it out for a destination on the link"
+		bad.Fix = "omit it for a destination on the link"
 	default:
 		return nil
 	}
@@ -209,7 +209,7 @@ func (r Route) checkNumbers() *InvalidRoute {
 	} {
 		if field.value < 0 || int64(field.value) > field.max {
 			return &InvalidRoute{Field: field.name, Value: field.value,
-				Reason: fmt.Sprintf("is not within 0 to %d", field.max), Fix: "leave it out for the default"}
+				Reason: fmt.Sprintf("is not within 0 to %d", field.max), Fix: "omit it for the default"}
 		}
 	}
 	return nil

@@ -54,11 +54,11 @@ func TestRouteValidate(t *testing.T) {
 		{"gateway IPv4 in IPv6", netif.Route{Dst: v4, Via: addr("::ffff:10.1.0.1")}, "is not of the address family"},
 		{
 			"gateway with a zone", netif.Route{Dst: v6, Via: addr("fe80::1%eth0")},
-			"gw=fe80::1%eth0: names an interface; write fe80::1:",
+			"gw=fe80::1%eth0: has an IPv6 zone; write fe80::1:",
 		},
 		{"gateway multicast", netif.Route{Dst: v4, Via: addr("224.0.0.1")}, "gw=224.0.0.1: is not the address of a gateway"},
 		{"gateway multicast", netif.Route{Dst: v6, Via: addr("ff02::1")}, "gw=ff02::1: is not the address of a gateway"},
-		{"MTU", netif.Route{Dst: v4, MTU: 65521}, "mtu=65521: is not within 0 to 65520; leave it out"},
+		{"MTU", netif.Route{Dst: v4, MTU: 65521}, "mtu=65521: is not within 0 to 65520"},
 		{"AdvMSS", netif.Route{Dst: v4, AdvMSS: 65496}, "advmss=65496: is not within 0 to 65495"},
 		{"priority", netif.Route{Dst: v4, Priority: -1}, "priority=-1: is not within 0 to 4294967295"},
 		{"table", netif.Route{Dst: v4, Table: &negative}, "table=-1: is not within 0 to 4294967295"},

@@ -74,7 +74,7 @@ func (r Rule) check() error {
 	case !r.From.IsValid() && !r.To.IsValid():
 		return errors.New("has neither From nor To; set one, to 0.0.0.0/0 or ::/0 for all packets")
 	case r.From.IsValid() && r.To.IsValid() && r.From.Addr().Is4() != r.To.Addr().Is4():
-		return errors.New("has From and To of two families; use a rule for each")
+		return errors.New("has From and To in different IP families; use one rule for each family")
 	}
 
 	for _, p := range []netip.Prefix{r.From, r.To} {

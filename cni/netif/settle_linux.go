@@ -33,7 +33,7 @@ func (i Interface) WaitRunning(ctx context.Context) error {
 	}
 
 	if err := i.in.await(ctx, settleTimeout, nl.LinkEvent, running); err != nil {
-		return fmt.Errorf("wait for interface %q to run: %w", i.Name(), err)
+		return fmt.Errorf("wait for interface %q to become operational: %w", i.Name(), err)
 	}
 	return nil
 }
@@ -104,7 +104,7 @@ func (i Interface) WaitProbed(ctx context.Context, addrs ...netip.Addr) error {
 	}
 
 	if err := i.in.await(ctx, settleTimeout, nl.AddrEvent, ready); err != nil {
-		return fmt.Errorf("wait for the addresses of %q to be probed: %w", i.Name(), err)
+		return fmt.Errorf("wait for duplicate address detection on %q: %w", i.Name(), err)
 	}
 	return nil
 }

@@ -40,7 +40,7 @@ func TestSetting(t *testing.T) {
 	require.ErrorIs(t, err, errors.ErrUnsupported)
 	require.NotErrorIs(t, err, netif.ErrNotFound)
 	_, err = pod.Named("all").Setting(setting)
-	require.ErrorContains(t, err, "stands for many interfaces")
+	require.ErrorContains(t, err, "reserved")
 	_, err = pod.Named("eth0.1").SetSetting("ipv4/../../kernel/panic", "1")
 	require.ErrorContains(t, err, "is not a setting of an interface")
 }

@@ -105,7 +105,7 @@ func TestRules(t *testing.T) {
 	for words, bad := range map[string]netif.Rule{
 		"has no Priority":            {From: good.From},
 		"neither From nor To":        {Priority: 1},
-		"two families":               {Priority: 1, From: good.From, To: p("::/0")},
+		"IP families":                {Priority: 1, From: good.From, To: p("::/0")},
 		"write 10.1.0.0/24":          {Priority: 1, To: p("10.1.0.2/24")},
 		`interface name "a/b"`:       {Priority: 1, From: good.From, In: "a/b"},
 		"table -1":                   {Priority: 1, From: good.From, Table: -1},

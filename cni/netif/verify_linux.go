@@ -45,9 +45,9 @@ func Verify(ctx context.Context, netns, ifName string, addrs, routes []netip.Pre
 func verifyLink(link Link) error {
 	switch {
 	case !link.Up:
-		return fmt.Errorf("interface %q is switched off", link.Name)
+		return fmt.Errorf("interface %q is down", link.Name)
 	case !link.Carrier && link.Paired() && link.Alias == "":
-		return fmt.Errorf("interface %q has no carrier: its other end is switched off", link.Name)
+		return fmt.Errorf("interface %q has no carrier: its other end is down", link.Name)
 	}
 	return nil
 }

@@ -42,7 +42,7 @@ func TestVerify(t *testing.T) {
 			wrong: []string{"eth0", "no such interface"}},
 		{rule: "switched off",
 			act:   func(t *testing.T, _, pod space) { require.NoError(t, pod.nl.SetDown(pod.link(t, "eth0"))) },
-			wrong: []string{`"eth0" is switched off`}},
+			wrong: []string{`"eth0" is down`}},
 		{rule: "other end switched off", act: func(t *testing.T, node, _ space) {
 			require.NoError(t, node.nl.SetDown(node.link(t, "veth1")))
 		}, wrong: []string{"no carrier"}},

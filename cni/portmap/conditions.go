@@ -80,7 +80,7 @@ func (f family) parseConditions(c Config) (from, at addrSet, err error) {
 		var next condition
 		if next, words, err = f.parseCondition(words); err != nil {
 			return nil, nil, &cni.FieldError{Key: f.key, Value: strings.Join(list, " "), Unsupported: true, Reason: err.Error(),
-				Fix: "use source and destination addresses alone, such as [\"!\", \"-d\", \"192.0.2.0/24\"], " +
+				Fix: `use only source and destination addresses, such as ["!", "-d", "192.0.2.0/24"], ` +
 					"or the reference plugin for this network"}
 		}
 
@@ -118,7 +118,7 @@ func (f family) parseCondition(words []string) (c condition, rest []string, err 
 	take(f.header)
 	c.source = take("-s", "--source", "--src", "saddr")
 	if !c.source && !take("-d", "--destination", "--dst", "daddr") {
-		return c, nil, errors.New("has a condition that is not about an address")
+		return c, nil, errors.New("has a condition that is not an address match")
 	}
 	c.negated = take("!", "!=", "ne") || c.negated
 	take("==", "eq")

@@ -56,13 +56,13 @@ type PortMapping struct {
 func (c Config) Validate() error {
 	if !slices.Contains([]string{"", "iptables", "nftables"}, c.Backend) {
 		return &cni.FieldError{
-			Key: "backend", Value: c.Backend, Reason: "is not known", Fix: "leave it out, the plugin uses nftables",
+			Key: "backend", Value: c.Backend, Reason: "is not supported", Fix: "omit it: the plugin always uses nftables",
 		}
 	}
 	if c.RulesDir != "" && !path.IsAbs(c.RulesDir) {
 		return &cni.FieldError{
 			Key: "rulesDir", Value: c.RulesDir, Reason: "is not an absolute path",
-			Fix: "use one such as /run/cnikit/rules, or leave it out",
+			Fix: "use one such as /run/cnikit/rules, or omit it",
 		}
 	}
 
@@ -94,13 +94,13 @@ func (m PortMapping) validate(at string) error {
 
 	if m.protocol() == 0 {
 		return &cni.FieldError{
-			Key: at + "protocol", Value: m.Protocol, Reason: "has no ports that can be mapped", Fix: "use tcp, udp or sctp",
+			Key: at + "protocol", Value: m.Protocol, Reason: "is not a supported protocol", Fix: "use tcp, udp or sctp",
 		}
 	}
 	if _, err := m.address(); err != nil {
 		return &cni.FieldError{
 			Key: at + "hostIP", Value: m.HostIP, Reason: "is not an IP address",
-			Fix: "use an address of the node, or leave it out for all",
+			Fix: "use an address of the node, or omit it for all",
 		}
 	}
 	return nil

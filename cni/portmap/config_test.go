@@ -13,14 +13,14 @@ import (
 
 func TestInvalidValues(t *testing.T) {
 	for members, want := range map[string]string{
-		`"backend": "ipvs"`:                       `backend="ipvs": is not known; leave it out, the plugin uses nftables`,
-		`"conditionsV4": ["-i", "eth0"]`:          `conditionsV4="-i eth0": has a condition that is not about an address; use source`,
+		`"backend": "ipvs"`:                       `backend="ipvs": is not supported`,
+		`"conditionsV4": ["-i", "eth0"]`:          `conditionsV4="-i eth0": has a condition that is not an address match`,
 		`"conditionsV4": ["-d", "fd00::1"]`:       `conditionsV4="-d fd00::1": has a condition without an address of its family`,
 		`"conditionsV6": ["!", "-d"]`:             `conditionsV6="! -d": has a condition without an address of its family`,
 		`"runtimeConfig": {"portMappings": [{}]}`: `runtimeConfig.portMappings[0].hostPort=0: is not a port; use a number from 1 to 65535`,
 		`"runtimeConfig": {"portMappings": [{"hostPort": 1, "containerPort": 65536}]}`:                 `runtimeConfig.portMappings[0].containerPort=65536: is not a port`,
-		`"runtimeConfig": {"portMappings": [{"hostPort": 1, "containerPort": 1, "protocol": "icmp"}]}`: `runtimeConfig.portMappings[0].protocol="icmp": has no ports that can be mapped; use tcp, udp or sctp`,
-		`"runtimeConfig": {"portMappings": [{"hostPort": 1, "containerPort": 1, "hostIP": "1.2.3"}]}`:  `runtimeConfig.portMappings[0].hostIP="1.2.3": is not an IP address; use an address of the node, or leave it out for all`,
+		`"runtimeConfig": {"portMappings": [{"hostPort": 1, "containerPort": 1, "protocol": "icmp"}]}`: `runtimeConfig.portMappings[0].protocol="icmp": is not a supported protocol; use tcp, udp or sctp`,
+		`"runtimeConfig": {"portMappings": [{"hostPort": 1, "containerPort": 1, "hostIP": "1.2.3"}]}`:  `runtimeConfig.portMappings[0].hostIP="1.2.3": is not an IP address; use an address of the node, or omit it for all`,
 	} {
 		status := cni.Invocation{Command: cni.CommandStatus, Config: []byte("{" + members + "}")}
 		_, err := cnitest.Invoke(t, portmap.Plugin().Handler(), status)

@@ -20,5 +20,5 @@ func ExampleConfig_Validate() {
 	fmt.Println(portmap.Config{ConditionsV4: []string{"-i", "eth0"}}.Validate())
 	// Output:
 	// <nil>
-	// conditionsV4="-i eth0": has a condition that is not about an address; use source and destination addresses alone, such as ["!", "-d", "192.0.2.0/24"], or the reference plugin for this network
+	// conditionsV4="-i eth0": has a condition that is not an address match; use only source and destination addresses, such as ["!", "-d", "192.0.2.0/24"], or the reference plugin for this network
 }

@@ -20,7 +20,7 @@ var ErrInUse = nat.ErrInUse
 func Plugin() cni.Plugin[Config] {
 	return cni.Plugin[Config]{
 		Type:   "cnikit-portmap",
-		About:  "CNI plugin that makes ports of containers reachable at ports of the node",
+		About:  "CNI plugin that maps host ports to container ports",
 		Add:    add,
 		Del:    del,
 		Check:  check,
@@ -110,7 +110,7 @@ func removeStaleMappings(ctx context.Context, r *request, targets []nat.Target) 
 		return n.changeLocked(ctx, func() error { return n.ports.DeleteStale(owner(r), nil, addrs...) })
 	}))
 	if err != nil && !occupied {
-		r.Log.Warn("the ports of a dead container with the same address may lead to this container", "error", err)
+		r.Log.Warn("stale host ports of a deleted container with the same IP may forward to this container", "error", err)
 		return nil
 	}
 	return err
@@ -151,13 +151,13 @@ func (n node) publish(ctx context.Context, r *request, targets []nat.Target) err
 		}
 		if r.Config.RulesDir != "" {
 			if err := n.ports.Record(owner(r), n.hostEnd(r)); err != nil {
-				r.Log.Warn("the ports may not return after a reload of the firewall", "error", err)
+				r.Log.Warn("the host ports may not be restored after a firewall reload", "error", err)
 			}
 		}
 
 		for _, t := range targets {
 			if _, err := n.LinkTo(t.Addr); isUnreachable(err) {
-				r.Log.Warn("the ports do not answer while the node does not have a route to the container", "address", t.Addr)
+				r.Log.Warn("the host ports are unreachable until the node has a route to the container", "address", t.Addr)
 			}
 		}
 
@@ -206,7 +206,7 @@ func warnUnmapped(r *request, targets []nat.Target) {
 
 	for _, m := range r.Config.RuntimeConfig.PortMappings {
 		if !mapped[m.service()] {
-			r.Log.Warn("port is not mapped: there is nothing at hostIP that can lead to an address of the container",
+			r.Log.Warn("port is not mapped: traffic to hostIP cannot be forwarded to any IP of the container",
 				"hostPort", m.HostPort, "hostIP", m.HostIP)
 		}
 	}

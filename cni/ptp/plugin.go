@@ -62,12 +62,12 @@ type Config struct {
 func (c Config) Validate() error {
 	if c.IPAM.Type == "" {
 		return &cni.FieldError{
-			Key: "ipam.type", Value: "", Reason: "is missing: a container needs an address to be routed to",
-			Fix: "name the IPAM plugin, such as cnikit-ipam",
+			Key: "ipam.type", Value: "", Reason: "is missing: the node needs a container IP to route to",
+			Fix: "set it to an IPAM plugin such as cnikit-ipam",
 		}
 	}
 
-	return cmp.Or(pair.CheckMTU(c.MTU, "leave it out for 1500"), pair.CheckLink(c.Link), pair.CheckRulesDir(c.RulesDir),
+	return cmp.Or(pair.CheckMTU(c.MTU, "omit it for 1500"), pair.CheckLink(c.Link), pair.CheckRulesDir(c.RulesDir),
 		c.shared().ValidateReady(), pair.CheckBackend(c.IPMasqBackend))
 }
 

@@ -143,7 +143,7 @@ func TestPTP(t *testing.T) {
 		for edit, words := range map[string]string{
 			`{"ipam":{}}`:                    `ipam.type="": is missing`,
 			`{"mtu":67}`:                     "mtu=67: is not within 68 to 65535",
-			`{"ipMasqBackend":"pf"}`:         `ipMasqBackend="pf": is not a backend`,
+			`{"ipMasqBackend":"pf"}`:         `ipMasqBackend="pf": is not a supported backend`,
 			`{"ipMasqBackend":"iptables"}`:   "",
 			`{"ipam":{"type":"none-there"}}`: "none-there",
 		} {
@@ -234,7 +234,7 @@ func TestNothingIsLeft(t *testing.T) {
 		taken := netif.Route{Dst: netip.MustParsePrefix("10.1.0.3/32"), Via: world} // the next address
 		require.NoError(t, node.Named("uplink").AddRoutes(taken))
 		_, err = l.call(t, cni.CommandAdd, "a", a)
-		require.ErrorContains(t, err, "10.1.0.3/32 conflicts with one that is there")
+		require.ErrorContains(t, err, "10.1.0.3/32 conflicts")
 		require.NoError(t, node.Named("uplink").DeleteRoutes(taken))
 		same(t)
 	})
@@ -301,5 +301,5 @@ func TestConformance(t *testing.T) {
 func ExampleConfig_Validate() {
 	fmt.Println(ptp.Config{}.Validate())
 	// Output:
-	// ipam.type="": is missing: a container needs an address to be routed to; name the IPAM plugin, such as cnikit-ipam
+	// ipam.type="": is missing: the node needs a container IP to route to; set it to an IPAM plugin such as cnikit-ipam
 }

@@ -73,7 +73,7 @@ func (e eitherIPAM) Handle(ctx context.Context, inv cni.Invocation) ([]byte, err
 		return e.remote.Handle(ctx, inv)
 	case !ok && config.IPAM.Remote != nil && inv.Command == cni.CommandAdd: // DEL must still succeed
 		return nil, cni.AsError(&cni.FieldError{
-			Key: "ipam.remote", Value: config.IPAM.Remote, Reason: "is not true or false", Fix: "correct it, or leave it out",
+			Key: "ipam.remote", Value: config.IPAM.Remote, Reason: "is not true or false", Fix: "correct it, or omit it",
 		})
 	}
 	return e.local.Handle(ctx, inv)

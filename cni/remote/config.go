@@ -41,7 +41,7 @@ func (c Client) withConfig(object json.RawMessage, cleanup bool) (Client, error)
 			c = changed
 		case !cleanup || m.Key == "socket":
 			return c, &cni.FieldError{
-				Key: agentKey + "." + m.Key, Value: m.Value, Reason: "is not " + want, Fix: "correct it, or leave it out",
+				Key: agentKey + "." + m.Key, Value: m.Value, Reason: "is not " + want, Fix: "correct it, or omit it",
 			}
 		}
 	}
@@ -49,7 +49,7 @@ func (c Client) withConfig(object json.RawMessage, cleanup bool) (Client, error)
 	if !filepath.IsAbs(c.Socket) {
 		return c, &cni.FieldError{
 			Key: agentKey + ".socket", Value: c.Socket, Reason: "is not an absolute path",
-			Fix: "name the socket of the node agent",
+			Fix: "set it to the node agent's socket",
 		}
 	}
 	return c, nil

@@ -22,7 +22,7 @@ var (
 	errAgentDown = errors.New("is unreachable")
 	errLater     = errors.New("is not ready")
 	errLost      = errors.New("did not answer") // a handler may have run
-	errUnknown   = errors.New("does not have the service")
+	errUnknown   = errors.New("does not provide the service")
 )
 
 // unserved reports whether a request failed because the agent was down, not ready, or did not answer.
@@ -118,7 +118,7 @@ func decodeAnswer(service string, status int, body []byte) ([]byte, error) {
 	case status == wire.StatusUnknown:
 		return nil, fmt.Errorf("%w %s", errUnknown, service)
 	case json.Unmarshal(body, failed) != nil || failed.Code == 0:
-		return nil, fmt.Errorf("%w with an error of CNI (status %d, %q)", errLost, status, document.Short(string(body)))
+		return nil, fmt.Errorf("%w with a CNI error (status %d, %q)", errLost, status, document.Short(string(body)))
 	case status == wire.StatusLater:
 		return nil, fmt.Errorf("%w (%w)", errLater, failed)
 	}

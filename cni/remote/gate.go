@@ -212,7 +212,7 @@ func (n notice) passGate(r wire.Record) (Passage, error) {
 		return Passage{}, fmt.Errorf("the agent protects the namespace %s", r.PodNamespace)
 	}
 	if n.alone == nil && len(gate.Closed) > 0 {
-		return Passage{}, errors.New("it protects some namespaces, and the plugin cannot do that alone")
+		return Passage{}, errors.New("the agent protects some namespaces, and the plugin cannot do that without it")
 	}
 
 	p := Passage{Gate: gate, Network: r.Network, Namespace: r.PodNamespace, Link: r.Link}
@@ -245,7 +245,7 @@ func (n notice) removeRecords(ctx context.Context, r *cni.Request[struct{}], unw
 		return nil
 	}
 	if err := n.records.Remove(unwanted); err != nil {
-		r.Log.Warn("a record stays until the node agent removes it", "error", err)
+		r.Log.Warn("cannot remove the attachment's record; the node agent will remove it later", "error", err)
 	}
 	return nil
 }

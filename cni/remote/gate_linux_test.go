@@ -105,7 +105,7 @@ func TestPodsWaitIfThePluginCannotWorkAlone(t *testing.T) {
 		return err
 	}
 	r.shut("bank")
-	requireCode(t, attach(), cni.CodeTryAgain, "alone")
+	requireCode(t, attach(), cni.CodeTryAgain, "protects some namespaces")
 	r.requireRecords()
 	r.shut()
 	require.NoError(t, attach())

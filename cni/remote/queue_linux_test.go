@@ -121,7 +121,7 @@ func TestFailedReplayIsRepeatedAndPrecedesADD(t *testing.T) {
 		require.NoError(t, call(t, c.Handler(), del, container))
 	}
 	start(t, c, server.Server{Plugin: r, ReplayTime: patience})
-	requireCode(t, call(t, c.Handler(), add, "a"), 11, "the database is down; to give it up, remove "+c.Socket)
+	requireCode(t, call(t, c.Handler(), add, "a"), 11, "the database is down; to stop retrying, remove "+c.Socket)
 	require.Len(t, queued(c), 2)
 	repaired.Store(true)
 	require.NoError(t, call(t, c.Handler(), add, "a"))
@@ -146,8 +146,8 @@ func TestDamagedAndForeignFilesInQueue(t *testing.T) {
 func TestDELWaitsForAgentWithItsService(t *testing.T) {
 	c, r := newClient(t), &recorder{}
 	stop := start(t, c, server.Server{Plugin: &recorder{}})
-	requireCode(t, call(t, c.IPAM(), add, "a"), 7, "does not have the service /v1/ipam")
-	requireCode(t, call(t, c.IPAM(), status, ""), 50, "does not have the service")
+	requireCode(t, call(t, c.IPAM(), add, "a"), 7, "does not provide the service /v1/ipam")
+	requireCode(t, call(t, c.IPAM(), status, ""), 50, "does not provide the service")
 	require.NoError(t, call(t, c.IPAM(), del, "a"))
 	require.NoError(t, call(t, c.Handler(), add, "a"))
 	stop()

@@ -106,7 +106,7 @@ func TestSuccessorWaitsForRunningRequests(t *testing.T) {
 		r.await(t, "ADD a")
 		stop()
 		if grace == brief {
-			require.ErrorContains(t, <-old, "handlers still run")
+			require.ErrorContains(t, <-old, "still running")
 			requireCode(t, <-added, 11, "did not answer")
 		}
 

@@ -378,8 +378,8 @@ func (s bridgeStore) findings(ctx context.Context, host *netif.Namespace, want b
 	}
 	return reconcile.Findings{{
 		Code: codes.ForeignBridgeDamaged, Subject: s.name,
-		Message: fmt.Sprintf("%s: %s, so that pods are cut off", s.name, strings.Join(lacks, " and ")),
-		Fix:     "it was made by another plugin, so mend it by ip(8) and sysctl(8), or attach a pod",
+		Message: fmt.Sprintf("%s: %s, so pods are cut off", s.name, strings.Join(lacks, " and ")),
+		Fix:     "another plugin created it, so repair it with ip(8) and sysctl(8), or start a pod on this node",
 	}}
 }
 
@@ -398,7 +398,7 @@ func (s bridgeStore) netfilterFindings(want bridgeState, has nl.BridgeNetfilter)
 	return reconcile.Findings{{
 		Code: codes.ForeignBridgeNetfilter, Subject: s.name,
 		Message: s.name + ": does not use br_netfilter, so its pods cannot reach each other through a Service",
-		Fix: "it was made by another plugin, so run ip link set " + s.name +
+		Fix: "another plugin created it, so run ip link set " + s.name +
 			" type bridge nf_call_iptables 1 nf_call_ip6tables 1",
 	}}
 }

@@ -40,7 +40,7 @@ func newRoutedPods(network string) *routedPods {
 	r.addrs.Store(&addressing{})
 	r.Table = reconcile.NewTable("links of pods", routedStore{r}, reconcile.TableOptions[string, faults]{
 		Phase:  phase,
-		Format: func(network string, f faults) string { return network + ": " + cmp.Or(string(f), "in order") },
+		Format: func(network string, f faults) string { return network + ": " + cmp.Or(string(f), "healthy") },
 	})
 	return r
 }
@@ -137,7 +137,7 @@ func (r *routedPods) findDamage(ctx context.Context, host *netif.Namespace) (dam
 			unknown = &reconcile.Finding{
 				Code: codes.PodAddressUnknown, Subject: link.Name,
 				Message: fmt.Sprintf("%s: lacks a route to its pod, whose address is unknown: %v", link.Name, pod.ambiguity),
-				Fix:     "create the pod again",
+				Fix:     "recreate the pod",
 			}
 		}
 		if d := compareLink(link, pod, node, addrs); d.String() != "" && isAlive(host, link) {
@@ -312,7 +312,7 @@ func (s routedStore) Apply(ctx context.Context, _ string, _ faults, _ *faults) e
 		}
 
 		if len(errs) > 1 {
-			return fmt.Errorf("%d links stay damaged: %w", len(errs), errs[0])
+			return fmt.Errorf("%d links are still damaged: %w", len(errs), errs[0])
 		}
 		return errors.Join(errs...)
 	})

@@ -53,7 +53,7 @@ func NewKeeper(c Config) (*Keeper, error) {
 
 	k := &Keeper{config: c, tables: map[string]*nft.Keeper{}}
 	k.target = reconcile.NewTable("rules of plugins", store{k}, reconcile.TableOptions[string, faults]{
-		Format: func(table string, f faults) string { return table + ": " + cmp.Or(string(f), "in order") },
+		Format: func(table string, f faults) string { return table + ": " + cmp.Or(string(f), "healthy") },
 	})
 
 	wanted := map[string]faults{}

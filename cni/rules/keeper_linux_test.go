@@ -60,7 +60,7 @@ func TestChangesWithoutTheKeeper(t *testing.T) {
 		a.serve(80)
 		n.world.serve(123)
 		n.load("table ip host { chain c { type nat hook postrouting priority 0; ct mark 1 masquerade; }; }")
-		require.ErrorContains(t, n.check(a), "reload of the firewall")
+		require.ErrorContains(t, n.check(a), "firewall reload")
 		require.Empty(t, n.world.ask(5000, "192.0.2.1:8080"))
 		require.Empty(t, a.ask(123, "192.0.2.9:123"))
 		require.NoError(t, n.call("portmap", cni.CommandDel, deleted))

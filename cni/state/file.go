@@ -29,7 +29,7 @@ type header struct {
 // check rejects a relative directory, and a network name that could escape the directory.
 func (s *Store[T]) check() error {
 	if !filepath.IsAbs(s.options.Dir) {
-		return fmt.Errorf("the directory %q for the state is not absolute; name one below /run", s.options.Dir)
+		return fmt.Errorf("the state directory %q is not absolute; use one under /run", s.options.Dir)
 	}
 	if reason := names.Identifier(s.network); reason != "" {
 		return &cni.FieldError{Key: "name", Value: s.network, Reason: reason}
@@ -100,7 +100,7 @@ func (s *Store[T]) encode(value T) ([]byte, error) {
 	}
 	for key := range members {
 		if strings.EqualFold(key, "version") { // encoding/json ignores the case
-			return nil, fmt.Errorf("%T has the member %q, which the store writes; rename it", value, key)
+			return nil, fmt.Errorf("%T has the field %q, which the store reserves; rename it", value, key)
 		}
 	}
 

@@ -17,7 +17,7 @@ var (
 	// ErrDamaged reports a file that does not decode.
 	ErrDamaged = errors.New("file is damaged")
 	// ErrVersion reports a file of a later version, or of an earlier one without [Options].Upgrade.
-	ErrVersion = errors.New("is not known; use the release that wrote the file, or remove the file")
+	ErrVersion = errors.New("is not supported; use the release that wrote the file, or remove the file")
 )
 
 // Options describe the state of a plugin. T must encode as a JSON object without a member "version".

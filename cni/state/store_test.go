@@ -201,7 +201,7 @@ func TestInput(t *testing.T) {
 	require.NoError(t, roundTrip(t, struct{}{}))
 	require.NoError(t, roundTrip(t, struct{ N uint64 }{1<<64 - 1}))
 	require.ErrorContains(t, roundTrip(t, []string{"a"}), "is not a JSON object")
-	require.ErrorContains(t, roundTrip(t, struct{ Version string }{}), `has the member "Version"`)
+	require.ErrorContains(t, roundTrip(t, struct{ Version string }{}), `field "Version"`)
 
 	g := newRig(t)
 	require.ErrorContains(t, g.of("../net", "c1", "eth0").Save(value{}), `name="../net"`)

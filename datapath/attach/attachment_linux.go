@@ -160,7 +160,7 @@ func (a *Attachment) Add(point Point, program string) error {
 		known := g.records[r.key]
 		if known != nil && known.program != program {
 			return &PointError{
-				point, fmt.Errorf("it has the program %q: remove it first, or activate a new generation", known.program),
+				point, fmt.Errorf("it already runs the program %q: remove it first, or activate a new generation", known.program),
 			}
 		}
 		if err := g.check(r, g.records); err != nil {

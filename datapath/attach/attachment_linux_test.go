@@ -116,7 +116,7 @@ func TestGenerationInDoubtStays(t *testing.T) {
 	a, plan := w.open(t, "a"), must(design{Kinds: []kind{clsact}, TailCalls: true}.plan())(t)
 	require.NoError(t, w.near.Do(func() error { return failure(a.Apply(plan, paths{Index: w.Index}.points(clsact))) }))
 	require.NoError(t, w.far.Do(func() error {
-		assert.ErrorContains(t, a.Detach(), "generation 1 stays")
+		assert.ErrorContains(t, a.Detach(), "retire generation 1")
 		assert.Error(t, a.Close())
 		a = w.open(t, "a")
 		assert.ErrorIs(t, must(a.Status())(t).Points[0].Err, advice.SetNetNS)

@@ -237,7 +237,7 @@ func (data *inheritedData) checkTimers(next manifest, o LoadOptions) error {
 			continue
 		}
 		if err := mapstate.CheckTimers(*before, *d, kept); err != nil {
-			return fmt.Errorf("keep map %q: %w: name it in LoadOptions.Fresh, or remove its pin if it has one", key, err)
+			return fmt.Errorf("keep map %q: %w: add it to LoadOptions.Fresh, or remove its pin if it has one", key, err)
 		}
 	}
 	return nil

@@ -124,7 +124,7 @@ func TestResizedMapIsCopied(t *testing.T) {
 		for key := range uint32(4) {
 			put(old, key, 1)
 		}
-		assert.ErrorContains(t, failure(load(3)), "do not fit into 3", typ)
+		assert.ErrorContains(t, failure(load(3)), "max_entries of 3", typ)
 		next := must(load(2048 * uint32(cpus)))(t)
 		put(old, 1, 2) // the old programs run until the activation
 		put(old, 2, 2)

@@ -70,7 +70,8 @@ func (s filterSite) entries() ([]entry, error) {
 		switch {
 		case f.Attrs().Priority != want.Priority:
 		case !ok, bpf.Protocol != want.Protocol, bpf.Handle == want.Handle && !bpf.DirectAction:
-			return nil, fmt.Errorf("%w: the priority has a filter of another kind or protocol: %w", ErrTaken, advice.SetPriority)
+			return nil, fmt.Errorf("%w: the priority is in use by a filter of another kind or protocol: %w",
+				ErrTaken, advice.SetPriority)
 		case bpf.Handle == want.Handle:
 			return []entry{{program: ebpf.ProgramID(bpf.Id), label: bpf.Name}}, nil
 		}
@@ -85,7 +86,7 @@ func (filterSite) linkOf(entry) (link.Link, error) { return nil, nil }
 func (s filterSite) attach(next labeled) (link.Link, error) {
 	err := s.conn.AddClsact(s.device.link())
 	if errors.Is(err, nl.ErrExists) {
-		return nil, fmt.Errorf("%w: the interface has the qdisc ingress: %w", ErrTaken, advice.ReplaceQdisc)
+		return nil, fmt.Errorf("%w: the interface has an ingress qdisc instead of clsact: %w", ErrTaken, advice.ReplaceQdisc)
 	}
 
 	if err == nil {

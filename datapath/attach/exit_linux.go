@@ -77,7 +77,7 @@ func (g *Generation) checkAnchor(r *record, l list, entries []entry) error {
 	i, err := l.index(entries)
 	if i > limit {
 		return fmt.Errorf(
-			`the anchor of %q is behind its exit handler: attach the anchor first, and the handler with After "*"`, r.program)
+			`the anchor of %q comes after its exit handler: attach the anchor first, and the handler with After "*"`, r.program)
 	}
 	return err
 }

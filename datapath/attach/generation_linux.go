@@ -57,9 +57,9 @@ func (g *Generation) Fill(slot datapath.SlotInfo, extension *ebpf.Program, keep 
 		case !slices.Contains(g.manifest.Slots, s):
 			return errors.New("it does not have this slot: pass a slot of its plan")
 		case g.filled(s):
-			return errors.New("the slot is filled, and the kernel cannot change it without a gap: load a new generation")
+			return errors.New("the slot is already filled, and the kernel cannot change it without a gap: load a new generation")
 		case slices.Contains(keep, nil):
-			return errors.New("a map to keep is nil: leave it out")
+			return errors.New("a map to keep is nil: remove it")
 		}
 		return g.fill(s, extension, keep)
 	})

@@ -266,7 +266,7 @@ func TestExitHandlerStaysBehindEntrypoint(t *testing.T) {
 	must(a.Apply(plan, attach.Points{first: "tcx", w.point(tcx): handler}))(t)
 	neighbor(t, last, "late")
 	assert.ErrorContains(t, failure(a.Apply(plan, attach.Points{w.place(tcx, "late", ""): "tcx", w.point(tcx): handler})),
-		"behind its exit handler")
+		"after its exit handler")
 	assert.Equal(t, "tcx "+handler+" late", names(t, first))
 	must(a.Apply(plan,
 		attach.Points{w.point(clsact): "tcx", attach.Clsact{Interface: w.Index, NetNS: w.NetNS, Priority: 2}: handler}))(t)

@@ -127,7 +127,7 @@ func TestGuestFill(t *testing.T) {
 	assert.ErrorContains(t, g.Fill(slot, c.Programs["guard"]), "not an Extension")
 	assert.ErrorContains(t, g.Fill(datapath.SlotInfo{}, c.Programs["hook"]), "pass a slot of its plan")
 	require.NoError(t, g.Fill(slot, c.Programs["hook"], c.Maps["calls"]))
-	assert.ErrorContains(t, g.Fill(slot, c.Programs["hook"]), "the slot is filled")
+	assert.ErrorContains(t, g.Fill(slot, c.Programs["hook"]), "already filled")
 	c.Close()
 	assert.ErrorContains(t, g.Activate(attach.Points{w.point(tailCall): k.String()}), "has slots")
 	require.NoError(t, errors.Join(g.Activate(w.points(k)), a.Close()))

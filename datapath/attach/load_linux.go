@@ -108,7 +108,7 @@ func lacksPerfmon() bool {
 func (o LoadOptions) check(spec *ebpf.CollectionSpec) error {
 	for _, name := range slices.Concat(o.Fresh, slices.Sorted(maps.Keys(o.Migrate))) {
 		if spec.Maps[name] == nil {
-			return fmt.Errorf("the collection has no map %q, which is in Fresh or Migrate: name one of %v",
+			return fmt.Errorf("the collection has no map %q, which is in Fresh or Migrate: use one of %v",
 				name, slices.Sorted(maps.Keys(spec.Maps)))
 		}
 	}

@@ -25,7 +25,7 @@ func PassAll(points Points) (*ebpf.CollectionSpec, error) {
 			err = fmt.Errorf("a point of another type also has the program %q: use two names", name)
 		}
 		if err != nil {
-			return nil, fmt.Errorf("make programs that pass everything: %w", &PointError{point, err})
+			return nil, fmt.Errorf("create pass-all programs: %w", &PointError{point, err})
 		}
 
 		p.Name = name

@@ -200,7 +200,8 @@ func (a *Attachment) dropSpare() error {
 // restore it.
 func (p *place) takeOver(g *Generation, s site, e entry) error {
 	if p.attachment.hasProgram(e.program) {
-		return fmt.Errorf("field Takeover is %d, a program of this attachment at another point: leave it out", e.program)
+		return fmt.Errorf("field Takeover is %d, which is this attachment's own program at another hook point: omit it",
+			e.program)
 	}
 
 	foreign, err := ebpf.NewProgramFromID(e.program)
@@ -258,8 +259,9 @@ func (p *place) explain(err error) error {
 
 	switch p.point.(type) {
 	case XDP:
-		return fmt.Errorf("%w: check that the program handles frags if the MTU is large, is not bound to another device, "+
-			"and keeps the attach type of its predecessor", err)
+		return fmt.Errorf("%w: if the MTU is large, use a program that supports XDP frags, or set XDP.Generic; "+
+			"also check that the program is not bound to another device "+
+			"and has the attach type of the one that it replaces", err)
 	case TailCall:
 		return fmt.Errorf("%w: check that the program has the type and attach type of the array's other users", err)
 	}

@@ -27,7 +27,7 @@ type Points map[Point]string
 var ErrGone = errors.New("the hook point is gone")
 
 // ErrTaken means that a foreign program occupies the hook point.
-var ErrTaken = errors.New("another program has the place")
+var ErrTaken = errors.New("the hook point is in use by another program")
 
 // PointError is an error at a hook point.
 type PointError struct {

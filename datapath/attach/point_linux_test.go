@@ -61,9 +61,9 @@ func checkAnchors(t *testing.T, w *wire, k kind) {
 		"the program overtakes a new anchor")
 
 	must(a.Apply(plan, attach.Points{w.place(k, "", "*"): ours}))(t)
-	assert.ErrorContains(t, a.Add(w.point(k), ours), "already at another place of the list")
+	assert.ErrorContains(t, a.Add(w.point(k), ours), "another position")
 	assert.ErrorContains(t, a.Add(w.place(k, "gone", ""), "extra"),
-		`cannot find the program "gone" to run next to: attach it first, or name one of [cil_from_netdev first `)
+		`cannot find the program "gone" to run next to: attach it first, or use one of [cil_from_netdev first `)
 	assert.Equal(t, "cil_from_netdev first cil_from_netdev after last "+ours, names(t, w.point(k)))
 	assert.Len(t, must(a.Status())(t).Points, 1)
 	f.check(t)
@@ -268,14 +268,14 @@ func TestXDPRefusals(t *testing.T) {
 	require.NoError(t, a.Detach())
 	run(t, w.far, "ip link set eth1 mtu 9000")
 	run(t, w.near, "ip link add other index 77 type veth")
-	require.ErrorContains(t, apply(0, 0, ebpf.AttachXDP), "handles frags")
+	require.ErrorContains(t, apply(0, 0, ebpf.AttachXDP), "XDP.Generic")
 
 	testenv.Since(t, 6, 3, "BPF_F_XDP_DEV_BOUND_ONLY")
 	require.ErrorContains(t, apply(bound, 77, ebpf.AttachXDP), "bound to another device")
 	require.NoError(t, apply(bound, uint32(w.Index), ebpf.AttachXDP))
 	require.NoError(t, apply(frags, 0, ebpf.AttachXDP))
 	g := a.Active()
-	assert.ErrorContains(t, apply(0, 0, ebpf.AttachXDP), "handles frags")
+	assert.ErrorContains(t, apply(0, 0, ebpf.AttachXDP), "XDP.Generic")
 	assert.ErrorContains(t, apply(frags, 0, ebpf.AttachXDPDevMap), "attach type")
 	assert.ErrorContains(t, apply(bound, 77, ebpf.AttachXDP), "bound to another device")
 	requireRuns(t, a, g, points)
@@ -425,10 +425,10 @@ func TestBadPoints(t *testing.T) {
 		"Interface is 0":                  {attach.XDP{NetNS: w.NetNS}: "xdp"},
 		"the interface does not exist":    {attach.TCX{Interface: 4711, NetNS: w.NetNS}: "tcx"},
 		"set one of them":                 {w.place(tcx, "a", "b"): "tcx"},
-		"name one of [extra tcx xdp]":     {w.point(tcx): "other"},
+		"use one of [extra tcx xdp]":      {w.point(tcx): "other"},
 		"has the type XDP":                {w.point(clsact): "xdp"},
 		"has the type SchedCLS":           {w.point(xdp): "tcx"},
-		"the same place as XDP":           {w.point(xdp): "xdp", w.point(genericXDP): "xdp"},
+		"the same hook point as XDP":      {w.point(xdp): "xdp", w.point(genericXDP): "xdp"},
 		"Path is empty":                   {attach.Cgroup{}: "tcx"},
 		"not in a cgroup2 file system":    {attach.Cgroup{Path: w.Root}: "tcx"},
 		"Type XDP for cgroups":            {attach.Cgroup{Path: newCgroup(t), Type: ebpf.AttachXDP}: "xdp"},

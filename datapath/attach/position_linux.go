@@ -27,7 +27,7 @@ func (p *place) keepsPosition(g *Generation, l list, entries []entry) (bool, err
 	passed, err := neighbors(entries[present:wanted])
 	for _, n := range passed {
 		if !n.is(l.after) && !p.attachment.hasProgram(n.ID) {
-			return true, fmt.Errorf("the anchor has moved behind %q, which could keep %q from running: "+
+			return true, fmt.Errorf("the anchor now comes after %q, which could keep %q from running: "+
 				"attach that program again after the anchor, or remove the point first", n.Name, p.program)
 		}
 	}

@@ -91,7 +91,7 @@ func TestAnchorMovesBack(t *testing.T) {
 	stranger(t, w.point(tcx))
 	require.NoError(t, anchor.Detach())
 	neighbor(t, w.point(tcx), "anchor")
-	assert.ErrorContains(t, failure(a.Apply(plan, points)), `behind "stranger"`)
+	assert.ErrorContains(t, failure(a.Apply(plan, points)), `after "stranger"`)
 	assert.Equal(t, "tcx "+handler+" stranger anchor", names(t, w.point(tcx)))
 	assert.True(t, w.guards(t, tcx))
 	must(a.Apply(plan, nil))(t)

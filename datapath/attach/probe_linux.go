@@ -28,7 +28,7 @@ func Probe() (Support, error) {
 		Freplace: unsupported(features.HaveProgramType(ebpf.Extension),
 			"extensions need the JIT, CAP_PERFMON and a kernel whose policy allows them: link the hooks"),
 		TailCalls: unsupported(probeTailCalls(),
-			"tail calls in functions need a JIT that has them: see net.core.bpf_jit_enable"),
+			"tail calls in functions need a JIT that supports them: see net.core.bpf_jit_enable"),
 	}
 
 	// A function that uses all 512 bytes of stack loads only if its caller's empty frame counts as 0.

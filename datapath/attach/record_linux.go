@@ -78,7 +78,7 @@ func (r *record) visit(fn func(site) error) (reached bool, err error) {
 		case inCallersNamespace(r.point):
 			return fmt.Errorf("the point was attached from another network namespace: %w", advice.SetNetNS)
 		}
-		return fmt.Errorf("%w: its path leads to another object", ErrGone)
+		return fmt.Errorf("%w: its path now refers to a different object", ErrGone)
 	})
 	return reached, err
 }
@@ -113,7 +113,8 @@ func resolveAll(points Points) (records, error) {
 		case err != nil:
 			errs = append(errs, err)
 		case all[r.key] != nil:
-			errs = append(errs, &PointError{point, fmt.Errorf("the same place as %v: leave one of them out", all[r.key].point)})
+			errs = append(errs, &PointError{point, fmt.Errorf("is the same hook point as %v: remove one of them",
+				all[r.key].point)})
 		default:
 			all[r.key] = r
 		}
@@ -133,7 +134,7 @@ func (g *Generation) check(r *record, others records) error {
 func (g *Generation) checkProgram(r *record) error {
 	p, ok := g.manifest.Programs[r.program]
 	if !ok {
-		return fmt.Errorf("the collection has no program %q: name one of %v",
+		return fmt.Errorf("the collection has no program %q: use one of %v",
 			r.program, slices.Sorted(maps.Keys(g.manifest.Programs)))
 	}
 
@@ -151,7 +152,7 @@ func (g *Generation) checkProgram(r *record) error {
 		suits = true
 	}
 	if !suits {
-		return fmt.Errorf("program %q has the type %v and the attach type %v: use a hook point for these",
+		return fmt.Errorf("program %q has the type %v and the attach type %v: use a hook point that accepts them",
 			r.program, p.Type, p.AttachType)
 	}
 	return nil

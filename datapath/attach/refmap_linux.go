@@ -56,8 +56,8 @@ func isRedirect(m *ebpf.Map) bool {
 // successors cannot take their places.
 func (g *Generation) redirectsToOwn(key string, old mapstate.Old) (bool, error) {
 	refuse := func(reason string) error {
-		return fmt.Errorf("keep map %q: it runs programs of the previous generation %s: %w: "+
-			"name it in LoadOptions.Fresh, and fill the new map", key, reason, ebpf.ErrMapIncompatible)
+		return fmt.Errorf("keep map %q: it runs programs of the previous generation %s: %w: add it to LoadOptions.Fresh, "+
+			"and fill the new map", key, reason, ebpf.ErrMapIncompatible)
 	}
 
 	own, err := g.runsOwn(old.Map, old.Inner)
@@ -122,7 +122,7 @@ func (data *inheritedData) keepRefMaps(spec *ebpf.CollectionSpec, next manifest)
 		m := spec.Maps[key]
 		if t.from.Type() != m.Type {
 			if !t.disposable {
-				return fmt.Errorf("keep map %q: %w: name it in LoadOptions.Fresh", key, m.Compatible(t.from))
+				return fmt.Errorf("keep map %q: %w: add it to LoadOptions.Fresh", key, m.Compatible(t.from))
 			}
 			_ = t.from.Close()
 			delete(data.refMaps, key)
@@ -202,7 +202,7 @@ func (t *refMap) copyTo(g *Generation, key string, old manifest) error {
 			continue
 		}
 		if err := g.setEntry(to, k, present[k], old); err != nil && !t.disposable {
-			return fmt.Errorf("%w: name it in LoadOptions.Fresh to start with a new map", err)
+			return fmt.Errorf("%w: add it to LoadOptions.Fresh to start with a new map", err)
 		}
 		t.copied[k] = present[k]
 	}
@@ -264,7 +264,7 @@ func (g *Generation) successor(id uint32, old manifest) (*ebpf.Program, error) {
 		return g.openProgram(name)
 	}
 	if name != "" {
-		return nil, fmt.Errorf("an entry would go on running %q, which the new collection lacks: %w",
+		return nil, fmt.Errorf("an entry would keep running %q, which the new collection lacks: %w",
 			name, ebpf.ErrMapIncompatible)
 	}
 

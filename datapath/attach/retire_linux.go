@@ -56,7 +56,7 @@ func (a *Attachment) withdrawRetired() (unused []*Generation, err error) {
 			continue
 		}
 		if failed := g.withdraw(); failed != nil {
-			err = errors.Join(err, fmt.Errorf("generation %d stays: %w", g.Number, failed))
+			err = errors.Join(err, fmt.Errorf("cannot retire generation %d: %w", g.Number, failed))
 			continue
 		}
 		unused = append(unused, g)

@@ -114,7 +114,8 @@ func (l list) attach(next labeled) (attached link.Link, err error) {
 	case errors.Is(err, unix.ESTALE), errors.Is(err, fs.ErrNotExist) && i > 0:
 		return l.attach(next) // the list changed after it was read
 	case errors.Is(err, unix.EEXIST):
-		err = fmt.Errorf("the program is already at another place of the list: remove it there, or load a new generation: %w",
+		err = fmt.Errorf(
+			"the program is already at another position in the list: remove it there, or load a new generation: %w",
 			err)
 	case errors.Is(err, unix.ERANGE):
 		err = fmt.Errorf("the list is full: %w: %w", advice.JoinPrograms, err)
@@ -149,7 +150,7 @@ func (l list) index(entries []entry) (int, error) {
 		for _, n := range all {
 			names = append(names, n.Name)
 		}
-		return 0, fmt.Errorf("%w %q to run next to: attach it first, or name one of %v", errNoAnchor, name, names)
+		return 0, fmt.Errorf("%w %q to run next to: attach it first, or use one of %v", errNoAnchor, name, names)
 	case l.before != "":
 		return slices.IndexFunc(all, isAnchor), nil
 	}

@@ -85,7 +85,7 @@ func (s xdpSite) set(old *ebpf.Program, next int) error {
 // AttachNone before cilium/ebpf 0.21, and AttachXDP since then. The two do not differ otherwise, so an attachment loads
 // its programs with the type that its link needs.
 
-var errXDPType = errors.New("the foreign link may have the other attach type of XDP, which the next Load uses")
+var errXDPType = errors.New("the existing XDP link may need the other XDP attach type; call Load again to use it")
 
 func plainXDP(t ebpf.ProgramType, attachType ebpf.AttachType) bool {
 	return t == ebpf.XDP && (attachType == ebpf.AttachNone || attachType == ebpf.AttachXDP)

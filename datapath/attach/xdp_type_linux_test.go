@@ -29,7 +29,7 @@ func TestXDPLinkWithTheOtherAttachType(t *testing.T) {
 			points := attach.Points{w.takeover(xdp, idOf(t, g.Collection.Programs["foreign"])): "xdp"}
 			a, f := w.open(t, "a"), w.trickle(t, xdp)
 			if inSteps {
-				require.ErrorContains(t, must(a.Load(plan("xdp", ours), attach.LoadOptions{}))(t).Activate(points), "next Load")
+				require.ErrorContains(t, must(a.Load(plan("xdp", ours), attach.LoadOptions{}))(t).Activate(points), "Load again")
 				require.Equal(t, "foreign", names(t, w.point(xdp)))
 				require.NoError(t, must(a.Load(plan("xdp", ours), attach.LoadOptions{}))(t).Activate(points))
 			} else {

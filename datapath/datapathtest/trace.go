@@ -27,7 +27,7 @@ func NewTrace(t testing.TB) *Trace {
 	t.Helper()
 	m, err := ebpf.NewMap(&ebpf.MapSpec{Name: "trace", Type: ebpf.Array, KeySize: 4, ValueSize: traceSize, MaxEntries: 1})
 	if err != nil {
-		t.Fatalf("make trace: %v", err)
+		t.Fatalf("create trace: %v", err)
 	}
 	t.Cleanup(func() { _ = m.Close() })
 	return &Trace{buffer: m}
@@ -100,7 +100,7 @@ func (tr *Trace) read(t testing.TB) []int32 {
 
 	count := binary.NativeEndian.Uint32(value)
 	if count > traceLength {
-		t.Fatalf("read trace: %d entries since it was read last; it holds %d", count, traceLength)
+		t.Fatalf("read trace: %d entries since the last read, but it holds only %d", count, traceLength)
 	}
 
 	ids := make([]int32, count)

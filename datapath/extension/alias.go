@@ -24,7 +24,7 @@ func (a aliases) check(spec *ebpf.CollectionSpec) error {
 	for _, name := range sortedKeys(a) {
 		switch {
 		case spec.Programs[name] == nil:
-			return fmt.Errorf("the collection has no program %q, which is in Aliases: name one of %v",
+			return fmt.Errorf("the collection has no program %q, which is in Aliases: use one of %v",
 				name, sortedKeys(spec.Programs))
 		case taken[a[name]] || spec.Programs[a[name]] != nil:
 			return fmt.Errorf("the alias %q of %q is empty or in use: choose another name", a[name], name)

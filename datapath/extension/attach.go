@@ -167,7 +167,7 @@ func (h *Host) Inspect(ctx context.Context, name string) (attach.Status, error) 
 }
 
 var (
-	errEnded = fmt.Errorf("the host does not run: %w", fs.ErrClosed)
+	errEnded = fmt.Errorf("the host is not running: %w", fs.ErrClosed)
 	errGone  = errors.New("the attachment is gone")
 )
 

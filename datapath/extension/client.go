@@ -154,7 +154,7 @@ func (c *client) connect(ctx context.Context) (*session, error) {
 	var dialed atomic.Bool
 	dial := func(context.Context, string) (net.Conn, error) {
 		if dialed.Swap(true) {
-			return nil, errors.New("the connection has ended")
+			return nil, errors.New("the connection was closed")
 		}
 		return s.socket, nil
 	}

@@ -117,7 +117,7 @@ const parallelLoads = 4
 // NewHost returns a host. Its methods wait for [Host.Run].
 func NewHost(o Options) (*Host, error) {
 	if err := o.check(); err != nil {
-		return nil, fmt.Errorf("make host of extensions: %w", err)
+		return nil, fmt.Errorf("create extension host: %w", err)
 	}
 
 	o.Sources = slices.Clone(o.Sources)
@@ -148,7 +148,7 @@ func (o Options) check() error {
 	case !filepath.IsAbs(o.Root):
 		return fmt.Errorf("field Root is %q: set it to an absolute path in a bpf file system", o.Root)
 	case slices.Contains(o.Sources, nil):
-		return errors.New("a source is nil: leave it out")
+		return errors.New("a source is nil: remove it")
 	case min(o.Timeout, o.Interval, o.Pause, l.Verifier) < 0 ||
 		min(l.Hooks, l.AnswerBytes, l.Instructions, l.Maps, l.MapBytes) < 0:
 		return errors.New("a duration or a limit is negative: use 0 for the default")
@@ -179,7 +179,7 @@ func (h *Host) path(names ...string) string {
 // with Hooks.Run. Once Run has returned nil, the host has ended for good.
 func (h *Host) Run(ctx context.Context) error {
 	if h.taken.Swap(true) {
-		return errors.New("run host of extensions: it has run before: make a new host")
+		return errors.New("run extension host: it can run only once: create a new host")
 	}
 
 	end := h.end.Load()
@@ -198,7 +198,7 @@ func (h *Host) Run(ctx context.Context) error {
 	end.err = fmt.Errorf("%w: %s", errEnded, err.Error()) // it must not look like a missing attachment
 	h.change(func() { h.rootErr = err })
 	h.taken.Store(false)
-	return fmt.Errorf("run host of extensions: %w", err)
+	return fmt.Errorf("run extension host: %w", err)
 }
 
 // run can fail only before it has changed the state of the host.
@@ -292,7 +292,7 @@ func (h *Host) collectGarbage() {
 		return !seen[owner] && time.Since(h.started) < time.Minute // it may be restarting together with the host
 	})
 	if err != nil {
-		h.opts.Log.Warn("datapath: unused entries of the cache stay", "error", err)
+		h.opts.Log.Warn("datapath: cannot remove unused cache entries", "error", err)
 	}
 }
 

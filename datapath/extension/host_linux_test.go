@@ -281,7 +281,7 @@ func TestMisuse(t *testing.T) {
 	require.NoError(t, r.Detach(t.Context(), "unknown"))
 	require.ErrorIs(t, r.Wait(t.Context(), "unknown"), fs.ErrNotExist)
 	require.Empty(t, r.Status().Attachments)
-	require.ErrorContains(t, r.Run(t.Context()), "has run before")
+	require.ErrorContains(t, r.Run(t.Context()), "only once")
 	require.ErrorContains(t, must(extension.NewHost(extension.Options{Root: t.TempDir()}))(t).Run(t.Context()),
 		"not in a bpf file system")
 
@@ -313,7 +313,7 @@ func TestRunAgainAfterAFailure(t *testing.T) {
 	require.NoError(t, h.Status().Err)
 	stop()
 	require.NoError(t, <-ended)
-	require.ErrorContains(t, h.Run(t.Context()), "has run before")
+	require.ErrorContains(t, h.Run(t.Context()), "only once")
 }
 
 // Attach, Detach, upgrades and the removal of entries overlap.

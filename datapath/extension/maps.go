@@ -201,7 +201,7 @@ func (s *service) configure(ctx context.Context, all map[string]*ebpf.Map) error
 	}
 
 	if len(s.ids) > 0 {
-		s.log.Warn("the maps are replaced without their data: the host has lost them, or has changed to or from slots")
+		s.log.Warn("the maps are replaced without their data: the host has lost them, or has switched to or from slots")
 	}
 	s.configured, clones = clones, s.configured // the deferred call closes the previous maps
 	s.ids = ids

@@ -153,7 +153,7 @@ func TestBothChangedMaps(t *testing.T) {
 	}
 	for reason, v := range map[string]release{
 		"values have changed from {u64 packets at 0, u64 bytes at 8} to {u64 bytes at 0": {Variant: swapped, Entries: 4},
-		"do not fit into 2":     {},
+		"max_entries of 2":      {},
 		"invalid access to pac": {Entries: 64, Program: "unsafe"},
 	} {
 		refused := r.run("meter", v)
@@ -300,7 +300,7 @@ func TestBothSpecAndKconfig(t *testing.T) {
 	if !inGuest() {
 		require.NoError(t, r.attach("a"))
 		if support := must(attach.Probe())(t); support.Freplace != nil {
-			require.ErrorContains(t, r.status("a").Extensions[0].Err, "set Object too")
+			require.ErrorContains(t, r.status("a").Extensions[0].Err, "set Object")
 		}
 	}
 	s.Socket, s.Object, s.Spec.Maps["flows"].KeySize = r.socket("e"), object, 8

@@ -136,7 +136,7 @@ func checkNames(object []byte, sections []elf.Section64, sectionNames uint32, li
 	}
 
 	if total > limit {
-		return fmt.Errorf("its names have more than %d bytes: use fewer or shorter names of sections and symbols", limit)
+		return fmt.Errorf("its section and symbol names exceed %d bytes: use fewer or shorter names", limit)
 	}
 	return nil
 }

@@ -147,10 +147,10 @@ func errWithheld(name string) error {
 func (r *prepareResult) checkCode(f *wire.Features) (err error) {
 	switch {
 	case r.hasSlots() && !f.Slots:
-		return fmt.Errorf("%w: it needs slots, and the host cannot load program extensions: "+
-			"hand over an object, and %w", errors.ErrUnsupported, advice.AllowLink)
+		return fmt.Errorf("%w: it needs slots, and the host cannot load program extensions: send an ELF object, and %w",
+			errors.ErrUnsupported, advice.AllowLink)
 	case r.linked() && !f.Objects:
-		return fmt.Errorf("it has an object: %w", advice.AllowLink)
+		return fmt.Errorf("it sent an ELF object: %w", advice.AllowLink)
 	case r.linked():
 		_, err = r.object()
 	}
@@ -160,13 +160,13 @@ func (r *prepareResult) checkCode(f *wire.Features) (err error) {
 // checkHook validates one hook of an answer against the host's programs. The result may contain nil errors.
 func checkHook(h *wire.HookSpec, programs map[string]*wire.ProgramSpec) []error {
 	errs := []error{
-		exceeds("constraints", len(h.Constraints), maxList), exceeds("verdicts to proceed with", len(h.Proceed), maxList),
+		exceeds("constraints", len(h.Constraints), maxList), exceeds("verdicts in Proceed", len(h.Proceed), maxList),
 		exceeds("bytes in a name", max(len(h.Name), len(h.Program)), maxName),
 	}
 
 	switch target := programs[h.Target]; {
 	case target == nil:
-		errs = append(errs, fmt.Errorf("the collection has no program %.253q: name one of %v",
+		errs = append(errs, fmt.Errorf("the collection has no program %.253q: use one of %v",
 			h.Target, sortedKeys(programs)))
 	case ebpf.ProgramType(target.Type) == ebpf.XDP && target.Flags&flagFrags != 0 && !h.Frags:
 		errs = append(errs, fmt.Errorf(`%q handles XDP frags, and the hook does not: use the section "xdp.frags"`, h.Target))

@@ -86,7 +86,7 @@ func TestSmallObjectCannotRepeatALongName(t *testing.T) {
 			require.NoError(t, binary.Write(&object, binary.LittleEndian, part))
 		}
 		_, err := parseObject(object.Bytes(), Limits{}.withDefaults())
-		require.ErrorContains(t, err, "its names have more than 4194304 bytes", what)
+		require.ErrorContains(t, err, "names exceed 4194304 bytes", what)
 	}
 }
 

@@ -73,7 +73,7 @@ func (r *root) restore(ctx context.Context) (restored bool, err error) {
 		ctx, cancel := context.WithTimeout(ctx, 100*time.Millisecond)
 		defer cancel()
 		if err = r.lock(ctx); errors.Is(err, context.DeadlineExceeded) {
-			err = errors.New("another process has locked it: end that process, or give it another root")
+			err = errors.New("another process has locked it: stop that process, or give it another root")
 		}
 		return err == nil, err
 	}
@@ -128,7 +128,7 @@ func (h *Host) restoreRoot(ctx context.Context, checkCache bool) error {
 	return err
 }
 
-var errPinsGone = errors.New("pins were removed, or covered by another bpf file system")
+var errPinsGone = errors.New("pins were removed, or hidden by another bpffs mount")
 
 func (h *Host) repaired(attachment string, fault error) {
 	h.repairs.Add(1)
@@ -147,7 +147,7 @@ func Remove(ctx context.Context, root string) error {
 		err = errors.Join(removeLocked(ctx, root), lock.Close())
 	}
 	if err != nil {
-		return fmt.Errorf("remove host of extensions: %w", err)
+		return fmt.Errorf("remove extension host: %w", err)
 	}
 
 	_ = os.Remove(root) // it may be a mount point, or have foreign pins

@@ -98,7 +98,7 @@ func newService(s Server) (svc *service, err error) {
 	case s.Socket == "" || s.Prepare == nil:
 		return nil, errors.New("field Socket or Prepare is empty: set both")
 	case (len(s.Object) == 0 && s.Spec == nil) == (s.Instrument == nil):
-		return nil, errors.New("the programs need one origin: set either Object or Spec, or Instrument")
+		return nil, errors.New("the programs need exactly one source: set either Object or Spec, or Instrument")
 	case s.Configure != nil && s.ConfigureCollection != nil:
 		return nil, errors.New("fields Configure and ConfigureCollection are both set: set one of them")
 	}
@@ -120,7 +120,7 @@ func newService(s Server) (svc *service, err error) {
 	svc.object = newObject(svc.spec, s.HostMaps)
 	for _, name := range svc.migrates() {
 		if svc.object.state[name] == "" {
-			return nil, fmt.Errorf("the object has no map %q with data, which is in Migrate: name one of %v",
+			return nil, fmt.Errorf("the object has no map %q with data, which is in Migrate: use one of %v",
 				name, sortedKeys(svc.object.state))
 		}
 	}

@@ -80,7 +80,8 @@ func (s *service) prepare(ctx context.Context, w *wire.PrepareRequest) (*wire.Pr
 		response.Migrates = s.migrates()
 		response.Sizes, response.Variables = s.changes.sizes, s.changes.variables
 	case f.GetObjects() && !f.Slots:
-		err = errors.New("the host can only link, and cannot use Server.Spec: set Object too, and upgrade an older host")
+		err = errors.New("the host supports only linked hooks, so it cannot use Server.Spec: also set Object, " +
+			"and upgrade the host if it is older")
 	default:
 		err = s.withOwnMaps(func(own *ownMaps) error {
 			ids, err := mapIDs(own.maps)
@@ -96,7 +97,7 @@ func (s *service) prepare(ctx context.Context, w *wire.PrepareRequest) (*wire.Pr
 
 // checkPlain refuses an answer whose meaning would change on a host that ignores our additions to Cilium's protocol.
 func (a Answer) checkPlain() error {
-	const fix = "the host has only Cilium's protocol: check Request.Plain"
+	const fix = "the host supports only Cilium's protocol: check Request.Plain"
 	if len(a.Requires) > 0 {
 		return errors.New("the answer has Requires, and " + fix)
 	}
@@ -134,7 +135,7 @@ func (s *service) encode(a Answer, reports bool) (*wire.PrepareResponse, error) 
 		if program := s.spec.Programs[h.Program]; program != nil {
 			h.Frags = program.Flags&flagFrags != 0
 		} else if s.server.Instrument == nil {
-			return nil, fmt.Errorf("the object has no program %q: name one of %v", h.Program, sortedKeys(s.spec.Programs))
+			return nil, fmt.Errorf("the object has no program %q: use one of %v", h.Program, sortedKeys(s.spec.Programs))
 		}
 
 		encoded := h.encode()

@@ -14,5 +14,5 @@ func TestStaticRefusesAnUnknownPolicy(t *testing.T) {
 		Sources: []extension.Source{extension.Static{{Name: "meter", Socket: "/run/meter.sock", Policy: "Sometimes"}}},
 	})
 	require.EqualError(t, err,
-		`make host of extensions: extension "meter": the policy is "Sometimes": use Always, Eventually or BestEffort`)
+		`create extension host: extension "meter": the policy is "Sometimes": use Always, Eventually or BestEffort`)
 }

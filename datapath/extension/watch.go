@@ -151,7 +151,7 @@ func (a *attachment) restoreDir(ctx context.Context) (restored bool, err error) 
 		a.damaged = false
 	}
 	if a.damaged {
-		return false, errors.New("the pins are removed while the host restores them")
+		return false, errors.New("the pins were removed again while the host was restoring them")
 	}
 
 	a.repairPoints() // must precede a reload, which fails if it finds a program that is not from these pins

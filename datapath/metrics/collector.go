@@ -26,7 +26,7 @@ func NewCollector(read func() ([]attach.Status, error)) prometheus.Collector {
 	c.empty = c.Define("slot_empty", ofHook, "Whether a slot is not filled.")
 	c.runs = c.Define("hook_runs_total", ofHook, "Runs of a hook.")
 	c.terminations = c.Define("hook_terminations_total", ofHook,
-		"Runs that a pre hook ended, or verdicts that a post hook replaced.")
+		"Runs that a pre hook terminated early, or verdicts that a post hook replaced.")
 	c.verdicts = c.Define("hook_verdicts_total", ofHook+" verdict", "Runs of a hook by its verdict.")
 	return c
 }

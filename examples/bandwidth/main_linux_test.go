@@ -236,7 +236,7 @@ func TestRefused(t *testing.T) {
 		require.Empty(t, before.Diff(l.state()))
 	}
 	l.run(l.pod, "ip link del eth0", "ip link add eth0 type ifb")
-	require.ErrorContains(t, l.call(cni.CommandAdd, annotated), "needs a pair of interfaces")
+	require.ErrorContains(t, l.call(cni.CommandAdd, annotated), "needs a veth or netkit pair")
 	require.NoError(t, l.call(cni.CommandAdd, ""))
 	require.NoError(t, l.call(cni.CommandDel, annotated))
 }

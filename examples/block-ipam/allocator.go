@@ -70,7 +70,7 @@ func (a *allocator) Allocate(ctx context.Context, o ipam.Owner, opts ipam.Option
 
 			if !registered { // other nodes would take its blocks
 				return cni.Errorf(cni.CodeTryAgain, "ipam.node=%q: the cluster does not have a Node of this name; "+
-					"wait for the kubelet, or name the Node of this machine", a.api.node)
+					"wait for the kubelet, or set it to this machine's Node name", a.api.node)
 			}
 			if err := a.api.claim(ctx, a.sets[full.Set], blocks); err != nil {
 				return err
@@ -153,7 +153,8 @@ func (a *allocator) syncRecord(ctx context.Context, tx ipam.Tx) ([]netip.Prefix,
 			continue
 		}
 
-		a.log.Warn("another node has a block of this node; delete the pods that have its addresses here", "block", block)
+		a.log.Warn("another node has claimed one of this node's blocks; delete the local pods with IPs from that block",
+			"block", block)
 		if err := tx.Release(block.Addr(), a.recordOwner(hostBitsOf(block))); err != nil {
 			return nil, err
 		}

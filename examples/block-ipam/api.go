@@ -91,7 +91,7 @@ func (a *api) connect(kubeconfig string) error {
 	}
 	if err != nil {
 		return &cni.FieldError{Key: "ipam.kubeconfig", Value: kubeconfig, Reason: err.Error(),
-			Fix: "name the kubeconfig of the kubelet"}
+			Fix: "set it to the kubelet's kubeconfig"}
 	}
 	return nil
 }

@@ -63,7 +63,7 @@ func open(r *cni.Request[plugin.Config], sets []ipam.RangeSet) (ipam.Allocator, 
 	}
 	if !slices.Contains([]uint{0, 4, 8, 16, 32, 64}, c.IPAM.BlockSize) {
 		return nil, &cni.FieldError{Key: "ipam.blockSize", Value: c.IPAM.BlockSize,
-			Reason: "is not the size of a block", Fix: "use 4, 8, 16, 32 or 64 addresses, or leave it out"}
+			Reason: "is not a valid block size", Fix: "use 4, 8, 16, 32 or 64 addresses, or omit it"}
 	}
 
 	host, _ := os.Hostname() // without a name, the Node is not found

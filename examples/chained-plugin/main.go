@@ -22,7 +22,7 @@ func main() { cni.Main(plugin().Handler()) }
 
 func plugin() cni.Plugin[config] {
 	return cni.Plugin[config]{
-		Type: "chained-plugin", About: "CNI plugin that changes settings of the interface that another plugin made",
+		Type: "chained-plugin", About: "CNI plugin that changes settings of the interface that another plugin created",
 		Add: add, Del: del, Check: check, Status: status, GC: gc,
 	}
 }
@@ -40,7 +40,7 @@ type config struct {
 func (c config) Validate() error {
 	if len(c.Settings) == 0 {
 		return &cni.FieldError{
-			Key: "settings", Value: c.Settings, Reason: "is empty", Fix: "name a setting, or leave the plugin out",
+			Key: "settings", Value: c.Settings, Reason: "is empty", Fix: "add a setting, or remove the plugin",
 		}
 	}
 
@@ -52,7 +52,7 @@ func (c config) Validate() error {
 
 	if c.StateDir != "" && !filepath.IsAbs(c.StateDir) {
 		return &cni.FieldError{
-			Key: "stateDir", Value: c.StateDir, Reason: "is not absolute", Fix: "leave it out, or name a directory under /run",
+			Key: "stateDir", Value: c.StateDir, Reason: "is not absolute", Fix: "omit it, or use a directory under /run",
 		}
 	}
 	return nil

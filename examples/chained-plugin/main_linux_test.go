@@ -215,7 +215,7 @@ func TestUndo(t *testing.T) {
 	l, _ := attached(t)
 	ctx, cancel := context.WithCancel(t.Context())
 	cancel()
-	require.ErrorContains(t, l.call(ctx, t, cni.CommandAdd, something), "cancelled")
+	require.ErrorContains(t, l.call(ctx, t, cni.CommandAdd, something), context.Canceled.Error())
 	require.Equal(t, "0", l.value(t))
 	require.Empty(t, l.files(t))
 }
@@ -254,7 +254,7 @@ func TestRefused(t *testing.T) {
 			`settings="kernel/panic": is not a setting of an interface`,
 		},
 		"relative":        {map[string]any{"stateDir": "x"}, `stateDir="x": is not absolute`},
-		"first of a list": {nil, `put the plugin "chained-plugin" behind one that makes an interface`},
+		"first of a list": {nil, `"chained-plugin" cannot be first`},
 		"unknown": {
 			map[string]any{"settings": map[string]string{"ipv4/conf/nothing": "1"}, "prevResult": something["prevResult"]},
 			`settings="ipv4/conf/nothing": cannot be read`,
@@ -286,8 +286,8 @@ func TestVersionsOfTheState(t *testing.T) {
 		require.NoError(t, os.WriteFile(path, bytes.Replace(saved, []byte(`"version":1,`), []byte(marker), 1), 0o600))
 	}
 	mark(`"version":2,`)
-	require.ErrorContains(t, l.call(t.Context(), t, cni.CommandAdd, something), "version 2 is not known")
-	require.ErrorContains(t, l.call(t.Context(), t, cni.CommandDel, nil), "version 2 is not known")
+	require.ErrorContains(t, l.call(t.Context(), t, cni.CommandAdd, something), "version 2 is not supported")
+	require.ErrorContains(t, l.call(t.Context(), t, cni.CommandDel, nil), "version 2 is not supported")
 	for _, marker := range []string{"", `"version":1,"later":true,`} {
 		mark(marker)
 		l.set(t, "2")

@@ -153,7 +153,7 @@ func (f *filter) handleReport(_ context.Context, r extension.Report) {
 	f.links = links
 
 	if err != nil {
-		slog.Warn("the state of former pods stays", "error", err)
+		slog.Warn("cannot remove the state of deleted pods", "error", err)
 	}
 }
 

@@ -42,8 +42,8 @@ func main() {
 	flag.Func("count", "count the packets for this `port`; may be repeated", addTo(&f.count))
 	flag.Func("drop", "count and drop the packets for this `port`; may be repeated", addTo(&f.drop))
 	flag.BoolVar(&f.dryRun, "dry-run", false, "count the packets of -drop as dropped, but let them pass")
-	flag.UintVar(&f.maxPods, "pods", 1024, "`number` of pods for which there is room")
-	address := flag.String("http", "", "`address` of the page /readyz (default: none)")
+	flag.UintVar(&f.maxPods, "pods", 1024, "maximum `number` of pods to track")
+	address := flag.String("http", "", "`address` on which to serve /readyz (default: none)")
 	flag.Parse()
 	if flag.NArg() > 0 {
 		flag.Usage()

@@ -107,7 +107,7 @@ func TestWithoutCarrier(t *testing.T) {
 
 	require.NoError(t, pod.Named("eth0").SetDown())
 	_, err = node.call(t, cni.CommandCheck, "a", pod, keys)
-	require.ErrorContains(t, err, "switched off")
+	require.ErrorContains(t, err, `"eth0" is down`)
 }
 
 // space is a network namespace.

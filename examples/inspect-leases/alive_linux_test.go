@@ -59,9 +59,9 @@ func TestContainerWithoutCache(t *testing.T) {
 			pod := n.pod(t, addrs...)
 			out, err := n.inspect(t, "-grace", "0", "-delete")
 			require.NoError(t, err, out)
-			assert.Contains(t, out, " 10.1.0.2 a/eth0 of no attachment, but an interface in ")
+			assert.Contains(t, out, " 10.1.0.2 a/eth0 no attachment, but an interface in ")
 			assert.Contains(t, out,
-				"\n2 leases of no attachment belong to a container that has an interface and were left alone;")
+				"\n2 leases without an attachment belong to a container that has an interface and were left alone;")
 			assert.Contains(t, out, "\n2 orphans released\n", "of b")
 			assert.Equal(t, "10.1.0.2 fd00::2", n.leases(t), "of %s", all)
 

@@ -56,7 +56,7 @@ func (a attached) readDirectory(dir, network string) error {
 	}
 
 	if _, err := os.Stat(filepath.Join(dir, "attachments")); err != nil && libcniErr != nil && multusErr != nil {
-		return fmt.Errorf("%w; name it by -cache, or give a list by -attachments", libcniErr)
+		return fmt.Errorf("%w; set its path with -cache, or pass a list with -attachments", libcniErr)
 	}
 	return a.readChain(dir, network)
 }
@@ -71,8 +71,8 @@ func (a attached) readChain(dir, network string) error {
 
 	for _, c := range cached {
 		if c.Network == "" {
-			return fmt.Errorf("%s: an attachment cannot be read: %w; "+
-				"remove its file if its container is gone, or give a list by -attachments", dir, c.Err)
+			return fmt.Errorf("%s: an attachment cannot be read: %w; remove its file if its container is gone, "+
+				"or pass a list with -attachments", dir, c.Err)
 		}
 		if c.Network == network {
 			a.add(c.ContainerID, c.IfName)
@@ -100,8 +100,8 @@ func (a attached) readCache(dir, network string) error {
 
 		var c struct{ Kind, NetworkName, ContainerID, IfName string }
 		if err := json.Unmarshal(data, &c); err != nil || c.Kind != "cniCacheV1" {
-			return fmt.Errorf("%s is not an attachment of libcni; "+
-				"remove it if its container is gone, or give a list by -attachments", path)
+			return fmt.Errorf(
+				"%s is not an attachment of libcni; remove it if its container is gone, or pass a list with -attachments", path)
 		}
 		if c.NetworkName == network {
 			a.add(c.ContainerID, c.IfName)

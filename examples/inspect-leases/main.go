@@ -109,12 +109,12 @@ func run(ctx context.Context, args []string, stdout, stderr io.Writer) error {
 func (o options) handleOrphans(ctx context.Context, n *network, s *report, stdout io.Writer) error {
 	var text string
 	if young := len(s.pick(orphan.Young)); young > 0 {
-		text = fmt.Sprintf("\n%s of no attachment %s younger than %s (-grace) and %s left alone\n",
+		text = fmt.Sprintf("\n%s without an attachment %s younger than %s (-grace) and %s left alone\n",
 			count(young, "lease"), choose(young, "is", "are"), o.grace, choose(young, "was", "were"))
 	}
 	if used := len(s.pick(orphan.InUse)); used > 0 {
-		text += fmt.Sprintf("\n%s of no attachment %s to a container that has an interface and %s left alone; "+
-			"name its runtime's cache by -cache, or remove its network namespace if it is gone\n",
+		text += fmt.Sprintf("\n%s without an attachment %s to a container that has an interface and %s left alone; "+
+			"pass its runtime's cache with -cache, or remove its network namespace if it is gone\n",
 			count(used, "lease"), choose(used, "belongs", "belong"), choose(used, "was", "were"))
 	}
 
@@ -154,8 +154,8 @@ func parse(args []string, stderr io.Writer) (options, error) {
 	f.StringVar(&o.attachments, "attachments", "",
 		"`file` with all attachments, instead of the cache: [{\"containerID\": \"…\", \"ifname\": \"eth0\"}]")
 	f.DurationVar(&o.grace, "grace", 10*time.Minute,
-		"minimum age of an orphan: a younger lease may belong to an ADD under way")
-	f.BoolVar(&o.anyType, "any-type", false, "accept any ipam.type; its leases must be in a directory of host-local")
+		"minimum age of an orphan: a younger lease may belong to an ADD in progress")
+	f.BoolVar(&o.anyType, "any-type", false, "accept any ipam.type; its leases must be stored in host-local's format")
 	f.BoolVar(&o.remove, "delete", false, "release the orphans; without it, nothing is changed")
 	if err := f.Parse(args); err != nil {
 		return o, err
@@ -169,11 +169,11 @@ func parse(args []string, stderr io.Writer) (options, error) {
 
 	switch {
 	case f.NArg() > 0:
-		return o, fmt.Errorf("argument %q: there are only flags; see -help", f.Arg(0))
+		return o, fmt.Errorf("unexpected argument %q: only flags are accepted; see -help", f.Arg(0))
 	case len(o.cache) == 0 && o.attachments == "":
-		return o, errors.New("-cache is empty: name the runtime's cache, or give a list by -attachments")
+		return o, errors.New("-cache is empty: set it to the runtime's cache, or pass a list with -attachments")
 	case o.conf == "":
-		return o, errors.New("-conf is missing: name the file that configures the network")
+		return o, errors.New("-conf is missing: set it to the network's configuration file")
 	}
 	return o, nil
 }

@@ -152,18 +152,18 @@ func TestInspect(t *testing.T) {
  10.1.0.2 kept/eth0
  10.1.0.3 lost/eth0 orphan
  10.1.0.4 young/eth0
- 10.1.0.20 kept/ from before the machine was started
- 10.1.0.21 gone/eth0 orphan, from before the machine was started
- 10.231.0.9 kept/eth0 from before the machine was started, outside of the ranges
+ 10.1.0.20 kept/ from before the last boot
+ 10.1.0.21 gone/eth0 orphan, from before the last boot
+ 10.231.0.9 kept/eth0 from before the last boot, outside of the ranges
  fd00::2 kept/eth0
  fd00::3 lost/eth0 orphan
  fd00::4 young/eth0
 set 0, 10.1.0.1-10.1.0.254: 7 of 253 used (97.2 % free)
 set 1, fd00::2-fd00::5: 3 of 4 used (25.0 % free)
-problem: DIR/networks/pods/10.1.0.22: its text is not a record of a lease; garbage collection removes it
-problem: DIR/networks/pods/10.1.0.23: is not a regular file of a lease's size; ` +
-		"move it away if no container has the address: garbage collection only removes files of leases\n"
-	const young = "\n2 leases of no attachment are younger than 10m0s (-grace) and were left alone\n"
+problem: DIR/networks/pods/10.1.0.22: is not a valid lease file; garbage collection removes it
+problem: DIR/networks/pods/10.1.0.23: is not a regular file, or is too large for a lease; ` +
+		"move it away if no container has the address: garbage collection only removes lease files\n"
+	const young = "\n2 leases without an attachment are younger than 10m0s (-grace) and were left alone\n"
 	out, err := n.inspect(t)
 	require.NoError(t, err, out)
 	assert.Equal(t, report+young+"\n3 leases are orphans; -delete releases them\n", out)
@@ -249,10 +249,11 @@ func TestUnknownAttachments(t *testing.T) {
 		"c-eth0 is not an attachment":     {"-cache", n.path("foreign")},
 		"read attachments":                {"-attachments", n.path("pods.conflist")},
 		"-conf is missing":                {"-conf", ""},
-		"there are only flags":            {"extra"},
+		"unexpected argument":             {"extra"},
 		"no plugin has the key ipam.type": {"-conf", n.path("plain.conflist")},
 		`ipam.quarantine="x": is not`:     {"-conf", n.path("broken.conflist")},
-		`ipam.type "dhcp" does not keep its leases in a directory of host-local; known are cnikit-ipam, host-local; -any-type`: {
+		`ipam.type "dhcp" is not known to store leases in host-local's format (known types: cnikit-ipam, host-local); ` +
+			"pass -any-type": {
 			"-conf", n.path("dhcp.conflist"),
 		},
 		"DIR/netwroks/pods does not exist: nothing was ever attached, or name or dataDir differ": {
@@ -326,8 +327,8 @@ func TestOneLease(t *testing.T) {
 	none := n.list(t, `[]`)
 	for want, args := range map[string][]string{
 		"pods: 1 lease\n": nil,
-		"\n1 lease of no attachment is younger than 10m0s (-grace) and was left alone\n": nil,
-		"\n1 lease is an orphan; -delete releases it\n":                                  {"-grace", "0"},
+		"\n1 lease without an attachment is younger than 10m0s (-grace) and was left alone\n": nil,
+		"\n1 lease is an orphan; -delete releases it\n":                                       {"-grace", "0"},
 	} {
 		out, err := n.inspect(t, append(args, "-attachments", none)...)
 		require.NoError(t, err, out)

@@ -56,12 +56,12 @@ func open(path string, anyType bool) (*network, error) {
 		case anyType || slices.Contains(hostLocalTypes(), c.IPAM.Type):
 			return openConfig(list.Name, p.Type, c)
 		default:
-			return nil, fmt.Errorf("%s: ipam.type %q does not keep its leases in a directory of host-local; known are %s; "+
-				"-any-type insists that it does",
+			return nil, fmt.Errorf(
+				"%s: ipam.type %q is not known to store leases in host-local's format (known types: %s); pass -any-type if it does",
 				path, c.IPAM.Type, strings.Join(hostLocalTypes(), ", "))
 		}
 	}
-	return nil, fmt.Errorf("%s: no plugin has the key ipam.type; name the configuration of a network with addresses", path)
+	return nil, fmt.Errorf("%s: no plugin has the key ipam.type; pass the configuration of a network that uses IPAM", path)
 }
 
 // openConfig opens the lease store and the pool of an IPAM configuration. It fails if the lease directory is missing.

@@ -47,8 +47,8 @@ func (s *report) classify(ctx context.Context, n orphan.Network, live attached) 
 	verdicts, err := orphan.Judge(ctx, n, attachments)
 	for i, v := range verdicts {
 		if v.State == orphan.Unknown {
-			return fmt.Errorf("look at the interfaces of containers: %s; "+
-				"run this as root in the host's PID namespace (hostPID in Kubernetes)", v.Reason)
+			return fmt.Errorf(
+				"inspect container interfaces: %s; run this as root in the host's PID namespace (hostPID in Kubernetes)", v.Reason)
 		}
 		s.leases[i].verdict = v
 	}
@@ -88,8 +88,8 @@ func (l lease) remarks() string {
 		text string
 	}{
 		{l.verdict.State == orphan.Orphan, "orphan"},
-		{l.verdict.State == orphan.InUse, "of no attachment, but " + l.verdict.Reason},
-		{l.stale, "from before the machine was started"},
+		{l.verdict.State == orphan.InUse, "no attachment, but " + l.verdict.Reason},
+		{l.stale, "from before the last boot"},
 		{l.outside, "outside of the ranges"},
 	} {
 		if r.is {

@@ -49,7 +49,7 @@ func device(r *request) (d netif.Device, err error) {
 	c := r.Config
 	if c.LinkInContainer {
 		return d, &cni.FieldError{Key: "linkInContainer", Value: true, Unsupported: true,
-			Reason: "is not supported", Fix: "name a master on the node"}
+			Reason: "is not supported", Fix: "use a master interface on the node"}
 	}
 
 	d = netif.Device{Kind: "macvlan", Mode: c.Mode, MTU: c.MTU}
@@ -86,7 +86,7 @@ func findMaster(name string) (string, error) {
 		}
 	}
 	if err != nil {
-		return "", &cni.FieldError{Key: "master", Value: name, Reason: err.Error(), Fix: "name an interface of the node"}
+		return "", &cni.FieldError{Key: "master", Value: name, Reason: err.Error(), Fix: "set it to an interface on the node"}
 	}
 	return link.Name, nil
 }

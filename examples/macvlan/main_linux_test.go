@@ -64,8 +64,8 @@ func TestBadConfiguration(t *testing.T) {
 	node, _ := wire(t)
 	pod := newSpace(t)
 	for keys, words := range map[string]string{
-		`"master": ""`:                  "name an interface of the node",
-		`"master": "none"`:              "name an interface of the node",
+		`"master": ""`:                  "an interface on the node",
+		`"master": "none"`:              "an interface on the node",
 		`"master": "eth1", "mtu": 9000`: "use at most 1500",
 		`"mode": "l2"`:                  `mode "l2"`,
 		`"mac": "x"`:                    "is not a MAC address",
@@ -94,7 +94,7 @@ func TestWithoutCarrier(t *testing.T) {
 
 	require.NoError(t, pod.Named("eth0").SetDown())
 	_, err = node.call(t, cni.CommandCheck, "a", pod, keys)
-	require.ErrorContains(t, err, "switched off")
+	require.ErrorContains(t, err, `"eth0" is down`)
 }
 
 // space is a network namespace.

@@ -39,7 +39,7 @@ type config struct {
 // Validate runs before ADD, CHECK and STATUS.
 func (c config) Validate() error {
 	if len(c.Networks) == 0 {
-		return &cni.FieldError{Key: "networks", Value: c.Networks, Reason: "is empty", Fix: "name a network"}
+		return &cni.FieldError{Key: "networks", Value: c.Networks, Reason: "is empty", Fix: "list at least one network"}
 	}
 	return nil
 }

@@ -207,10 +207,10 @@ func TestNameInUse(t *testing.T) {
 func TestRefused(t *testing.T) {
 	l := newLab(t)
 	for want, entry := range map[string]string{
-		`networks=[]: is empty`:                      `"networks": []`,
-		`type of a delegate: "../x" is not the name`: `"networks": [{"type": "../x"}]`,
-		`plugin not found`:                           `"networks": [{"type": "absent"}]`,
-		`Config="x": is not a JSON object`:           `"networks": ["x"]`,
+		`networks=[]: is empty`:                `"networks": []`,
+		`delegate type "../x" is not the name`: `"networks": [{"type": "../x"}]`,
+		`plugin not found`:                     `"networks": [{"type": "absent"}]`,
+		`Config="x": is not a JSON object`:     `"networks": ["x"]`,
 	} {
 		list, err := chain.Parse([]byte(`{"cniVersion": "1.1.0", "name": "pods", "plugins": [{"type": "meta-plugin", ` +
 			entry + `}]}`))

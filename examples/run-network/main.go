@@ -58,7 +58,7 @@ func commands() []command {
 		{"list", "[NETWORK]", "print the attachments", 0, 1, (*tool).list},
 		{
 			"validate", "FILE...",
-			"print problems with line and column, except in a plugin's own keys; -path= omits the check of the plugins",
+			"print problems with line and column, except in a plugin's own keys; -path= skips checking the plugins",
 			1, math.MaxInt, (*tool).validate,
 		},
 	}
@@ -138,7 +138,7 @@ func (t *tool) flags() *flag.FlagSet {
 	f.Func("libcni", "cache `directories` of libcni and Multus to take over, such as /var/lib/cni:/var/lib/cni/multus",
 		directories(&t.runner.LibcniDirs))
 	f.DurationVar(&t.runner.Timeout, "timeout", chain.DefaultTimeout, "time limit for each call of a plugin")
-	f.IntVar(&t.runner.Retries, "retries", 3, "further attempts after code 11 (try again later)")
+	f.IntVar(&t.runner.Retries, "retries", 3, "number of retries after code 11 (try again later)")
 	f.BoolVar(&t.runner.BestEffortDel, "best-effort", false, "continue a DEL after a plugin has failed")
 	f.BoolVar(&t.verbose, "v", false, "print each call of a plugin with its duration")
 	f.StringVar(&t.pod.IfName, "ifname", "eth0", "`name` of the interface in the container")

@@ -102,7 +102,7 @@ func TestValidate(t *testing.T) {
 }`)
 	assert.Equal(t,
 		`DIR/bad.conflist:2:3: error: cniVersion="1.0": is not a semantic version; write three numbers, as in "1.0.0"
-DIR/bad.conflist:4:15: error: plugins[0]: type="": is missing; name the plugin's executable
+DIR/bad.conflist:4:15: error: plugins[0]: type="": is missing; set it to the name of the plugin's executable
 DIR/good.conf:1:1: warning: cniVersion="": is missing; it defaults to 0.1.0; write "cniVersion": "1.0.0"
 run-network: DIR/bad.conflist is not valid
 `, h.run(1, "validate", "-path=", bad, good))

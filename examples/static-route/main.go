@@ -19,7 +19,7 @@ func main() { cni.Main(plugin().Handler()) }
 
 func plugin() cni.Plugin[config] {
 	return cni.Plugin[config]{
-		Type: "static-route", About: "CNI plugin that adds routes behind a plugin that makes an interface",
+		Type: "static-route", About: "CNI plugin that adds routes to an interface that an earlier plugin created",
 		Add: add, Del: del, Check: check,
 		Status: cni.Ready[config],   // an ADD has no dependencies
 		GC:     cni.NoState[config], // the routes disappear with the container
@@ -35,7 +35,7 @@ type config struct {
 func (c config) Validate() error {
 	if len(c.Routes) == 0 {
 		return &cni.FieldError{
-			Key: "routes", Value: c.Routes, Reason: "is empty", Fix: "name a route, or leave the plugin out",
+			Key: "routes", Value: c.Routes, Reason: "is empty", Fix: "add a route, or remove the plugin",
 		}
 	}
 
@@ -58,7 +58,7 @@ func (c config) explainConflict(err error) error {
 
 	i := slices.IndexFunc(c.Routes, conflict.Route.Equal)
 	return &cni.FieldError{Key: fmt.Sprintf("routes[%d].dst", i), Value: conflict.Route.Dst, Reason: conflict.Error(),
-		Fix: "leave the route out, or give it a priority of its own"}
+		Fix: "remove the route, or use a different priority"}
 }
 
 // add adds its routes to the container and to the result of the earlier plugins.

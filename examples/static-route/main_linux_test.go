@@ -174,7 +174,7 @@ func TestUndo(t *testing.T) {
 	require.NoError(t, l.inPod.Named("eth0").DeleteRoutes(route))
 	ctx, cancel := context.WithCancel(t.Context())
 	cancel()
-	require.ErrorContains(t, l.call(ctx, t, cni.CommandAdd, result), "cancelled")
+	require.ErrorContains(t, l.call(ctx, t, cni.CommandAdd, result), context.Canceled.Error())
 	require.NotContains(t, l.routes(t), route)
 	require.NoError(t, l.call(t.Context(), t, cni.CommandAdd, result))
 	require.Contains(t, l.routes(t), route)
@@ -198,7 +198,8 @@ func TestRefused(t *testing.T) {
 		},
 		"conflict in a chain": {
 			`[{"dst": "10.1.0.0/24", "gw": "10.1.0.9"}]`,
-			`routes[0].dst="10.1.0.0/24": the route 10.1.0.0/24 via 10.1.0.9 conflicts with one that is there: 10.1.0.0/24 through eth0; leave`,
+			`routes[0].dst="10.1.0.0/24": the route 10.1.0.0/24 via 10.1.0.9 conflicts with an existing route: ` +
+				"10.1.0.0/24 through eth0; remove",
 			cni.CodeInvalidConfig,
 		},
 	} {
@@ -213,7 +214,7 @@ func TestRefused(t *testing.T) {
 		})
 	}
 	t.Run("first of a chain", func(t *testing.T) {
-		require.ErrorContains(t, l.call(t.Context(), t, cni.CommandAdd, nil), "behind one that makes an interface")
+		require.ErrorContains(t, l.call(t.Context(), t, cni.CommandAdd, nil), "cannot be first")
 	})
 }
 

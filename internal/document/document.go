@@ -85,7 +85,7 @@ func hint(text []byte, at int) string {
 	case strings.ContainsRune("/#", r):
 		return "; JSON has no comments"
 	case strings.ContainsRune("'´“”„‘’‚«»", r):
-		return `; write " for the quote ` + string(r)
+		return `; use " instead of the quote ` + string(r)
 	}
 	return ""
 }

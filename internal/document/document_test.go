@@ -35,8 +35,10 @@ func TestParse(t *testing.T) {
 			"JSON has no comments",
 		"# pods\n{}": "line 1, column 1: invalid character '#' looking for beginning of value; " +
 			"JSON has no comments",
-		`{“a”: 1}`:                      `line 1, column 2: … looking for beginning of object key string; write " for the quote “`,
-		`{'a': 1}`:                      `line 1, column 2: invalid character '\'' looking for beginning of object key string; write " for the quote '`,
+		`{“a”: 1}`: "line 1, column 2: … looking for beginning of object key string; " +
+			`use " instead of the quote “`,
+		`{'a': 1}`: "line 1, column 2: invalid character '\\'' looking for beginning of object key " +
+			`string; use " instead of the quote '`,
 		"{\"a\": 1\n\"b\": 2}":          "line 2, column 1: invalid character '\"' after object key:value pair",
 		"{\"a\": [":                     "line 1, column 7: unexpected end of JSON input",
 		"{}{}":                          "line 1, column 3: invalid character '{' after top-level value",

@@ -174,8 +174,9 @@ func (r *requests) classify(err error) (code, detail, fix string) {
 		return codes.APINotFound, "", cmp.Or(r.NotFound, "this server is not a Kubernetes API server: check address and path")
 	case badCertificate(err):
 		return codes.APITLS, " certificate",
-			"check that the CA belongs to this cluster, that the certificate of the server names the address, and that the " +
-				"clock is right; a replaced file of the CA is read with the next request, a replaced kubeconfig at the next start"
+			"check that the CA belongs to this cluster, that the server's certificate covers the address, " +
+				"and that the clock is right; a replaced CA file is read with the next request, " +
+				"a replaced kubeconfig at the next start"
 	case isSchemeMismatch(r.client.config.Host, err):
 		return codes.APITLS, "", "one side speaks TLS and the other does not: check https:// or http:// and the port"
 	case errors.As(err, new(unanswered)):

@@ -103,7 +103,7 @@ func (i Informed[O, P, T]) watch(ctx context.Context, h *handler[O, P, T],
 }
 
 func (i Informed[O, P, T]) stopped() error {
-	return fmt.Errorf("the informer for %s has stopped; let it run as long as the source", i.Name)
+	return fmt.Errorf("the informer for %s has stopped; keep it running as long as the source runs", i.Name)
 }
 
 // A handler passes the events of an informer to a store. The informer presents a list as single events, deletions
@@ -179,7 +179,7 @@ func (h *handler[O, P, T]) typed(obj any) (P, bool) {
 	if !ok {
 		h.mu.Lock()
 		defer h.mu.Unlock()
-		h.wrongType = fmt.Errorf("has objects of type %T; give an informer for %T, whose transform keeps the type",
+		h.wrongType = fmt.Errorf("has objects of type %T; pass an informer for %T, whose transform keeps the type",
 			obj, object)
 		wait.Notify(h.changed)
 	}

@@ -232,7 +232,7 @@ func TestStoppedInformerIsAnError(t *testing.T) {
 		stop := p.inform()
 		p.watch()
 		stop()
-		const want = "the informer for pods has stopped; let it run as long as the source"
+		const want = "the informer for pods has stopped; keep it running as long as the source runs"
 		require.EqualError(p, <-p.ended, want)
 		p.got("replace a b")
 
@@ -249,7 +249,7 @@ func TestInformerWithAnotherTypeIsAnError(t *testing.T) {
 		}))
 		p.inform()
 		p.watch()
-		require.ErrorContains(p, <-p.ended, "has objects of type *v1.PartialObjectMetadata; give an informer for *v1.Pod")
+		require.ErrorContains(p, <-p.ended, "has objects of type *v1.PartialObjectMetadata; pass an informer for *v1.Pod")
 		p.got()
 		require.Zero(p, p.handlers.Load())
 	})

@@ -35,7 +35,7 @@ func (p Prefix) Validate() error {
 			"write it like mynet.example.com, in lower case and without a slash",
 			p, validation.DNS1123SubdomainMaxLength-len(data))
 	case strings.HasPrefix(string(p), data):
-		return fmt.Errorf("AnnotationPrefix=%q: has the backend data of the prefix %s; begin it with another word",
+		return fmt.Errorf("AnnotationPrefix=%q: is reserved for the backend data of the prefix %s; change its first label",
 			p, p[len(data):])
 	}
 	return nil

@@ -273,7 +273,7 @@ func (r *requests) checkVersion(ctx context.Context, from string) error {
 
 	current, err := r.ownVersion(ctx)
 	if err == nil && Older(Version(current), Version(from)) {
-		return apierrors.NewResourceExpired("the API server is back at version " + current)
+		return apierrors.NewResourceExpired("the API server was rolled back to resource version " + current)
 	}
 	return err
 }

@@ -18,8 +18,8 @@ import (
 // resource version, and then sends the missed events.
 const settleTime = time.Second
 
-var errShort = errors.New("the watch has ended at once, " +
-	"as behind a proxy that buffers answers or at the end of a server")
+var errShort = errors.New(
+	"the watch closed immediately; a proxy may be buffering responses, or the server is shutting down")
 
 // A stream converts the events of a watch for the reflector, and decides how the reflector continues after them.
 type stream struct {

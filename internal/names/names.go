@@ -40,7 +40,7 @@ func Interface(name string) string {
 			continue
 		}
 		if r >= utf8.RuneSelf {
-			return fmt.Sprintf("contains %q, of which the kernel takes a byte for white space", r)
+			return fmt.Sprintf("contains %q, which has a byte that the kernel treats as white space", r)
 		}
 		return fmt.Sprintf("contains %q", r)
 	}
@@ -58,9 +58,9 @@ func isForbiddenByte(c byte) bool {
 func NewInterface(name string) string {
 	switch {
 	case strings.Contains(name, "%"):
-		return "contains '%', which the kernel takes for the place of a number"
+		return "contains '%', which the kernel treats as a placeholder"
 	case name == "all" || name == "default":
-		return "stands for many interfaces in the kernel's settings"
+		return "is reserved: in sysctls it refers to many interfaces"
 	}
 	return Interface(name)
 }

@@ -172,7 +172,7 @@ func (w *watcher) logWatchState(err error) {
 
 	switch {
 	case text != "" && w.denied == "":
-		w.log.Warn("the system grants no watch for files, so they are looked at every few seconds; "+
+		w.log.Warn("cannot watch files with inotify, so they are polled every few seconds; "+
 			"raise fs.inotify.max_user_instances or max_user_watches", "error", err)
 	case text == "" && w.denied != "":
 		w.log.Info("files are watched again")
@@ -214,7 +214,7 @@ func (w *watcher) wait(ctx context.Context, interval time.Duration) bool {
 		case <-again:
 			return true
 		case err := <-errs:
-			w.log.Debug("events of files were lost", "error", err)
+			w.log.Debug("inotify events were lost", "error", err)
 			w.invalidate()
 			return true
 		case e := <-events:

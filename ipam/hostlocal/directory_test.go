@@ -226,13 +226,13 @@ func checkDamaged(t *testing.T) {
 		assert.Equal(t, p.Path+": "+p.Reason+"; "+p.Fix, p.String())
 	}
 	assert.Equal(t, map[string]string{
-		"10.1.0.5":  "has no content, as a crash leaves it",
-		"10.1.0.6":  "taken: its text is not a record of a lease",
+		"10.1.0.5":  "is empty, probably after a crash",
+		"10.1.0.6":  "taken: is not a valid lease file",
 		"10.1.0.7":  "taken: has no content, but a writer may be about to fill it: it is less than 10s old",
-		"10.1.0.8":  "taken: is not a regular file of a lease's size",
-		"10.1.0.9":  "taken: is not a regular file of a lease's size",
-		"10.1.0.10": "taken: is not a regular file of a lease's size",
-		"FD00::7":   "is named like an address, but in another form, and does not reserve it",
+		"10.1.0.8":  "taken: is not a regular file, or is too large for a lease",
+		"10.1.0.9":  "taken: is not a regular file, or is too large for a lease",
+		"10.1.0.10": "taken: is not a regular file, or is too large for a lease",
+		"FD00::7":   "is named after an IP in non-canonical form, so it does not reserve that IP",
 	}, got)
 	assert.Equal(t, before, names(t, s.dir))
 	assert.Contains(t, problems[len(problems)-1].Fix, "rename it to fd00::7")

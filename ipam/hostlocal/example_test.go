@@ -32,7 +32,7 @@ func ExampleOptions() {
 		fmt.Println(err)
 	}
 	// Output:
-	// quarantine 1m0s: the store keeps times of release for 0s only; set Rest in its options (hostlocal.Options, ipam.MemoryOptions) to at least 1m0s
+	// quarantine 1m0s: the store keeps release times for 0s only; set Rest in its options (hostlocal.Options, ipam.MemoryOptions) to at least 1m0s
 	// <nil>
 }
 

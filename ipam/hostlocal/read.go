@@ -74,7 +74,7 @@ func (t *tx) query(question func(x *index.Index) error) error {
 		return err
 	}
 	if err := question(x); err != nil {
-		return fmt.Errorf("read leases, which change meanwhile: %w", err)
+		return fmt.Errorf("the leases changed while they were read: %w", err)
 	}
 	return nil
 }

@@ -62,7 +62,7 @@ func addrOf(name string) (netip.Addr, bool) {
 	return addr, true
 }
 
-var errNoRecord = errors.New("is not a regular file of a lease's size")
+var errNoRecord = errors.New("is not a regular file, or is too large for a lease")
 
 // record is the content and state of an address file.
 type record struct {

@@ -64,8 +64,8 @@ func New(dataDir, network string, o Options) (*Store, error) {
 		return nil, fmt.Errorf("dataDir=%q: is not an absolute path; write one such as %s", dataDir, DefaultDataDir)
 	}
 	if naming.Identifier(network) != "" || len(network) > maxName {
-		return nil, fmt.Errorf("name=%q: is not a network name; "+
-			"write a letter or digit, and at most 254 more of these, underscores, dots and hyphens", network)
+		return nil, fmt.Errorf("name=%q: is not a network name; use up to 255 letters, digits, underscores, "+
+			"dots and hyphens, starting with a letter or digit", network)
 	}
 
 	return &Store{
@@ -306,19 +306,19 @@ func (t *tx) problem(name string) (Problem, bool) {
 		return Problem{}, false
 	case errors.Is(err, errNoRecord):
 		p.Reason = errNoRecord.Error()
-		p.Fix = "move it away if no container has the address: garbage collection only removes files of leases"
+		p.Fix = "move it away if no container has the address: garbage collection only removes lease files"
 	case err != nil:
 		p.Reason = fmt.Sprintf("cannot be read: %v", err)
 		p.Fix = "make it readable, or remove it if no container has the address"
 	case r.torn():
 		p.Address = netip.Addr{}
-		p.Reason = "has no content, as a crash leaves it"
+		p.Reason = "is empty, probably after a crash"
 		p.Fix = "the next allocation of the address replaces it, and " + collectIt
 	case r.empty:
 		p.Reason = fmt.Sprintf("has no content, but a writer may be about to fill it: it is less than %v old", tornAge)
-		p.Fix = "look again later"
+		p.Fix = "check again later"
 	case r.owner.ContainerID == "":
-		p.Reason = "its text is not a record of a lease"
+		p.Reason = "is not a valid lease file"
 		p.Fix = collectIt
 	default:
 		return Problem{}, false
@@ -334,7 +334,7 @@ func (t *tx) misnamed(name string) (Problem, bool) {
 	}
 	return Problem{
 		Path:   t.path(name),
-		Reason: "is named like an address, but in another form, and does not reserve it",
+		Reason: "is named after an IP in non-canonical form, so it does not reserve that IP",
 		Fix:    fmt.Sprintf("rename it to %s if it is a lease, or remove it", addr.Unmap().WithZone("")),
 	}, true
 }

@@ -225,7 +225,7 @@ func TestLongNames(t *testing.T) {
 
 	_, err := p.Allocate(t.Context(), owner(strings.Repeat("a", 1<<20)), ipam.Options{})
 	require.ErrorIs(t, err, ipam.ErrInvalidOwner)
-	require.ErrorContains(t, err, "a record has room for 262144 bytes, not for 1048582")
+	require.ErrorContains(t, err, "262144 bytes, but this one needs 1048582")
 	assert.Less(t, len(err.Error()), 500)
 	assertNoLease(t, s)
 }
@@ -422,6 +422,6 @@ func TestARecordDoesNotHaveANode(t *testing.T) {
 		ipam.RangeSet{{Subnet: netip.MustParsePrefix("10.1.0.0/24")}})
 	require.NoError(t, err)
 	_, err = p.Allocate(t.Context(), owner("web"), ipam.Options{})
-	require.ErrorContains(t, err, "do not have room for the node and pod of web/eth0 on node a")
+	require.ErrorContains(t, err, "the node and pod of web/eth0 on node a")
 	assert.Empty(t, has(t, p, "web"))
 }

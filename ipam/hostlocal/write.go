@@ -17,12 +17,12 @@ import (
 // Reserve implements [ipam.Tx]. It refuses an owner with a node or a pod.
 func (t *tx) Reserve(addr netip.Addr, o ipam.Owner) (bool, error) {
 	if o != o.Attachment() {
-		return false, fmt.Errorf("%w: the files of host-local do not have room for the node and pod of %s; "+
-			"leave both empty, because the directory belongs to one node", errors.ErrUnsupported, o)
+		return false, fmt.Errorf("%w: host-local's file format cannot store the node and pod of %s; leave both empty, "+
+			"because the directory belongs to one node", errors.ErrUnsupported, o)
 	}
 	content := encodeRecord(o)
 	if len(content) > maxRecord {
-		return false, fmt.Errorf("%w: a record has room for %d bytes, not for %d; use shorter names",
+		return false, fmt.Errorf("%w: a record can hold %d bytes, but this one needs %d; use shorter names",
 			ipam.ErrInvalidOwner, maxRecord, len(content))
 	}
 
@@ -212,7 +212,7 @@ func (t *tx) noteReleased(addr netip.Addr, o ipam.Owner) {
 func (t *tx) SetLast(set int, addr netip.Addr) error {
 	err := t.setLast(t.path(lastName(set)), []byte(addr.String()))
 	if err != nil {
-		return fmt.Errorf("note last reserved address of range set %d: %w", set, err)
+		return fmt.Errorf("record last reserved address of range set %d: %w", set, err)
 	}
 	return nil
 }

@@ -91,7 +91,7 @@ func checkAddExhausted(t allocatorTrial) {
 
 	var full *ipam.ExhaustedError
 	t.expect(errors.As(err, &full) && full.Set == 1 && full.Size == 3,
-		"the error is %v, want the figures of set 1, which has 3 addresses", err)
+		"the error is %v, want the counts of set 1, which has 3 addresses", err)
 }
 
 func checkAddGivesBack(t allocatorTrial) {
@@ -141,7 +141,7 @@ func checkFresh(t allocatorTrial) {
 	stale := func(l ipam.Lease) bool { return !l.Fresh }
 	t.expect(!slices.ContainsFunc(first, stale), "the leases of the first Allocate are not all fresh: %v", first)
 	t.expect(!slices.ContainsFunc(again, fresh), "leases of the second Allocate are fresh: %v", again)
-	t.expect(!slices.ContainsFunc(leases, fresh), "leases of Leases are fresh: %v", leases)
+	t.expect(!slices.ContainsFunc(leases, fresh), "Leases returned leases marked as fresh: %v", leases)
 }
 
 // checkUndo repeats Undo so often that remaining addresses would exhaust the ranges.

@@ -71,7 +71,7 @@ func checkEmpty(t storeTrial) {
 	t.view(func(tx reader) {
 		_, taken, errGet := tx.Get(addr("10.1.0.5"))
 		last, errLast := tx.Last(0)
-		tx.note(errGet, errLast, expect(!taken && !last.IsValid(), "an empty store has something"))
+		tx.note(errGet, errLast, expect(!taken && !last.IsValid(), "a new store is not empty"))
 		tx.ownedIs(owner("a"))
 		tx.countIs("0.0.0.0", "255.255.255.255", 0)
 		tx.nextIs("10.1.0.2", "10.1.0.6", "10.1.0.2")
@@ -249,13 +249,13 @@ func checkViewFails(t storeTrial) {
 
 func checkRestReported(t storeTrial) {
 	t.expect(t.store.Rest() >= time.Hour,
-		"a store that is configured to keep times of release for 1h0m0s reports that it keeps them for %s", t.store.Rest())
+		"a store that is configured to keep release times for 1h0m0s reports that it keeps them for %s", t.store.Rest())
 }
 
 // checkRestTrue gets a store that may, but need not, keep release times.
 func checkRestTrue(t storeTrial) {
 	rest := t.store.Rest()
-	t.expect(rest >= 0, "times of release are kept for %s, want 0s if they are not", rest)
+	t.expect(rest >= 0, "release times are kept for %s, want 0s if they are not", rest)
 	if rest < time.Hour {
 		return
 	}
@@ -263,7 +263,7 @@ func checkRestTrue(t storeTrial) {
 	t.reserveAndRelease("10.1.0.2")
 	t.view(func(tx reader) {
 		n, _ := tx.resting("10.1.0.2", "10.1.0.9", longAgo())
-		tx.expect(n == 1, "Rest reports that times of release are kept for %s, but the latest release is missing", rest)
+		tx.expect(n == 1, "Rest reports that release times are kept for %s, but the latest release is missing", rest)
 	})
 }
 
@@ -292,7 +292,7 @@ func checkRestReserved(t storeTrial) {
 	t.reserve("10.1.0.2", owner("b"))
 	t.view(func(tx reader) {
 		n, _ := tx.resting("10.1.0.2", "10.1.0.9", longAgo())
-		tx.expect(n == 1, "resting addresses: got %d, want 1: the other one is reserved", n)
+		tx.expect(n == 1, "quarantined addresses: got %d, want 1: the other one is reserved", n)
 	})
 }
 
@@ -326,8 +326,8 @@ func checkResting(t storeTrial) {
 
 		const slack = time.Second // for stores with coarse timestamps
 		tx.expect(n == 3 && part == 1 && none == 0,
-			"resting addresses: got %d, %d in a part and %d after their rest, want 3, 1 and 0", n, part, none)
-		tx.expect(zero.IsZero(), "time of the first release where nothing rests: got %s, want the zero time", zero)
+			"quarantined addresses: got %d in all, %d in a subrange and %d after the quarantine, want 3, 1 and 0", n, part, none)
+		tx.expect(zero.IsZero(), "time of the first release when no address is quarantined: got %s, want the zero time", zero)
 		tx.expect(!oldest.Before(before.Add(-slack)) && !oldest.After(after.Add(slack)),
 			"time of the first release: got %s, want one from %s to %s", oldest, before, after)
 	})
@@ -339,7 +339,7 @@ func checkRestAgain(t storeTrial) {
 		t.view(func(tx reader) {
 			var n uint64
 			n, at = tx.resting("10.1.0.2", "10.1.0.2", longAgo())
-			tx.expect(n == 1, "resting addresses: got %d, want 1", n)
+			tx.expect(n == 1, "quarantined addresses: got %d, want 1", n)
 		})
 		return at
 	}
@@ -352,5 +352,5 @@ func checkRestAgain(t storeTrial) {
 	}
 	t.reserveAndRelease("10.1.0.2") // a stalled process may have skipped the loop
 	twice := released()
-	t.expect(twice.After(once), "the first release noted is %s, and after another one it is %s", once, twice)
+	t.expect(twice.After(once), "the earliest release time changed from %s to %s after another release", once, twice)
 }

@@ -75,8 +75,8 @@ func Judge(ctx context.Context, n Network, attachments []Attachment) ([]Verdict,
 	for deadline := time.Now().Add(settling); slices.ContainsFunc(verdicts, undecided); {
 		seen, err := scan(n)
 		if err != nil {
-			return nil, fmt.Errorf("look at the interfaces of containers: %w; "+
-				"run this as root in the host's PID and network namespaces", err)
+			return nil, fmt.Errorf("inspect container interfaces: %w; run this as root in the host's PID and network namespaces",
+				err)
 		}
 
 		seen.classify(attachments, verdicts)

@@ -144,20 +144,20 @@ func TestAddRequested(t *testing.T) {
 func TestConfigRefused(t *testing.T) {
 	for want, c := range map[string]struct{ ipam, other string }{
 		`ipam.subnet="10.1.0.5/24": has host bits set; write 10.1.0.0/24`: {`"subnet":"10.1.0.5/24"`, ""},
-		`ipam.gateway="10.2.0.1": is outside the subnet 10.1.0.0/24; name an address of the subnet`: {
+		`ipam.gateway="10.2.0.1": is outside the subnet 10.1.0.0/24`: {
 			`"subnet":"10.1.0.0/24","gateway":"10.2.0.1"`, "",
 		},
 		`ipam.ranges[1][0].rangeEnd="10.3.0.1": is outside the subnet`: {
 			`"ranges":[[{"subnet":"10.1.0.0/24"}],[{"subnet":"10.2.0.0/24","rangeEnd":"10.3.0.1"}]]`, "",
 		},
-		`ipam.ranges[0][1].subnet="": is missing; name the subnet`: {`"ranges":[[{"subnet":"10.1.0.0/24"},{}]]`, ""},
-		`ipam.ranges[0][1].subnet="fd00::/64": is of another address family`: {
+		`ipam.ranges[0][1].subnet="": is missing`: {`"ranges":[[{"subnet":"10.1.0.0/24"},{}]]`, ""},
+		`ipam.ranges[0][1].subnet="fd00::/64": is not in the same IP family`: {
 			`"ranges":[[{"subnet":"10.1.0.0/24"},{"subnet":"fd00::/64"}]]`, "",
 		},
 		`ipam.ranges[0][0].subnet="10.1.0.0/25": 10.1.0.1-10.1.0.126 overlaps 10.1.0.1-10.1.0.254`: {
 			`"subnet":"10.1.0.0/24","ranges":[[{"subnet":"10.1.0.0/25"}]]`, "",
 		},
-		`ipam.ranges[1]=[]: range set is empty; give it at least one range`: {`"ranges":[[{"subnet":"10.1.0.0/24"}],[]]`, ""},
+		"ipam.ranges[1]=[]: range set is empty": {`"ranges":[[{"subnet":"10.1.0.0/24"}],[]]`, ""},
 		`runtimeConfig.ipRanges[0][0].subnet="x": is not a subnet in CIDR form`: {
 			`"subnet":"10.1.0.0/24"`, `"runtimeConfig":{"ipRanges":[[{"subnet":"x"}]]}`,
 		},
@@ -316,7 +316,7 @@ func TestAddRefused(t *testing.T) {
 		_, err := n.call(t, cni.CommandAdd, "a", n.config(""))
 		plugintest.RequireCode(t, err, cni.CodeInvalidConfig)
 		assert.ErrorContains(t, err,
-			`ipam.ranges=null: does not have a range to take an address from; add "subnet" or "ranges"`)
+			"ipam.ranges=null: has no range")
 	})
 	t.Run("too many for an old version", func(t *testing.T) {
 		old := &network{n.handler, n.dataDir, "0.2.0"}

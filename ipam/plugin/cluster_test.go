@@ -63,7 +63,7 @@ func TestAnAllocatorFindsItsRanges(t *testing.T) {
 			a, n := &onDemand{Pool: empty, store: store}, newNetwork(t)
 			n.handler = serve(a).Handler()
 			_, err = n.call(t, cni.CommandAdd, "web", n.config(""))
-			require.ErrorContains(t, err, "ipam.ranges=null: does not have a range")
+			require.ErrorContains(t, err, "ipam.ranges=null: has no range")
 
 			a.found = []ipam.RangeSet{
 				{{Subnet: netip.MustParsePrefix("10.1.0.0/24")}}, {{Subnet: netip.MustParsePrefix("10.2.0.0/24")}},

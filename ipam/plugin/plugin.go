@@ -44,7 +44,7 @@ func New(typ string, a ipam.Allocator) cni.Plugin[Config] {
 		if sets, err := c.RangeSets(); err != nil || len(sets) > 0 {
 			return nil, cmp.Or(err, error(&cni.FieldError{
 				Key: "ipam.ranges", Value: sets, Reason: "cannot be used: plugin " + typ + " has ranges of its own",
-				Fix: "leave out all ranges",
+				Fix: "remove all ranges",
 			}))
 		}
 		return rangesOf(ctx, a)
@@ -68,14 +68,14 @@ func rangesOf(ctx context.Context, a ipam.Allocator) (sets []ipam.RangeSet, _ er
 }
 
 func missingRanges() error {
-	return &cni.FieldError{Key: "ipam.ranges", Reason: "does not have a range to take an address from",
+	return &cni.FieldError{Key: "ipam.ranges", Reason: "has no range to allocate an address from",
 		Fix: `add "subnet" or "ranges" to ipam, or pass the capability ipRanges`}
 }
 
 func (s server) plugin(typ string) cni.Plugin[Config] {
 	return cni.Plugin[Config]{
 		Type:   typ,
-		About:  "cnikit IPAM plugin " + typ + ": gives out addresses of configured ranges",
+		About:  "cnikit IPAM plugin " + typ + ": allocates IPs from configured ranges",
 		Add:    s.add,
 		Del:    s.del,
 		Check:  s.check,
@@ -230,8 +230,8 @@ func (s server) add(ctx context.Context, r *cni.Request[Config]) (*cni.Result, e
 		return nil, err
 	}
 	if i := r.Config.IPAM; i.Subnet == "" && i.RangeStart+i.RangeEnd+i.Gateway != "" {
-		r.Log.Warn("rangeStart, rangeEnd and gateway beside ipam.ranges have no effect, as with host-local; " +
-			"write them into a range")
+		r.Log.Warn(
+			"rangeStart, rangeEnd and gateway next to ipam.ranges have no effect, as with host-local; move them into a range")
 	}
 
 	opts, err := options(r)
@@ -313,7 +313,7 @@ func baseResult(c Config) (*cni.Result, error) {
 	if path := c.IPAM.ResolvConf; path != "" {
 		if result.DNS, err = readResolvConf(path); err != nil {
 			return nil, &cni.FieldError{Key: "ipam.resolvConf", Value: path, Reason: err.Error(),
-				Fix: "name a readable file in the form of resolv.conf, or leave the key out"}
+				Fix: "use a readable file in resolv.conf format, or omit the key"}
 		}
 	}
 	return result, nil
@@ -333,7 +333,7 @@ func (s server) status(ctx context.Context, r *cni.Request[Config]) error {
 	case err == nil || ctx.Err() != nil:
 		return err
 	case errors.Is(err, ipam.ErrExhausted) && !r.Config.IPAM.NotReadyWhenFull:
-		r.Log.Warn("the next ADD fails; STATUS succeeds all the same, "+
+		r.Log.Warn("the next ADD will fail; STATUS still succeeds, "+
 			"because Kubernetes evicts the pods of a node that is not ready", "reason", err)
 		return nil
 	}
@@ -419,8 +419,8 @@ func checkFamilies(r *cni.Request[Config], sets []ipam.RangeSet) error {
 		return nil
 	}
 
-	r.Log.Warn("a result of this version has room for one address of each family; " +
-		"use cniVersion 0.3.0 or later, or one range set for each family")
+	r.Log.Warn("a result of this version can hold only one address of each family; use cniVersion 0.3.0 or later, " +
+		"or one range set for each family")
 	return cni.Errorf(cni.CodeInvalidConfig,
 		"CNI version %s does not support more than 1 address per family", r.CNIVersion)
 }

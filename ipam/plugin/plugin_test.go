@@ -36,7 +36,7 @@ func TestNew(t *testing.T) {
 	plugintest.RequireCode(t, check("fd00:1::3/64"), CodeLeaseLost)
 	_, err = n.call(t, cni.CommandAdd, "b", n.config(dualStack))
 	plugintest.RequireCode(t, err, cni.CodeInvalidConfig)
-	require.ErrorContains(t, err, "cannot be used: plugin agent has ranges of its own; leave out all ranges")
+	require.ErrorContains(t, err, "cannot be used: plugin agent has ranges of its own; remove all ranges")
 	require.NoError(t, n.do(t, cni.CommandDel, "a", config))
 	plugintest.RequireCode(t, check("fd00:1::2/64"), CodeLeaseLost)
 }
@@ -280,9 +280,9 @@ func TestVersion(t *testing.T) {
 // fullNetworks are configurations without a free address after an ADD of "a" and its DEL.
 func fullNetworks() map[string]string {
 	return map[string]string{
-		"taken":              `"subnet":"10.1.0.0/30"`,
-		"one set of two":     `"ranges":[[{"subnet":"fd00::/64"}],[{"subnet":"10.1.0.0/30"}]]`,
-		"rest in quarantine": `"subnet":"10.1.0.0/30","quarantine":"1h"`,
+		"taken":             `"subnet":"10.1.0.0/30"`,
+		"one set of two":    `"ranges":[[{"subnet":"fd00::/64"}],[{"subnet":"10.1.0.0/30"}]]`,
+		"are in quarantine": `"subnet":"10.1.0.0/30","quarantine":"1h"`,
 	}
 }
 

@@ -53,7 +53,7 @@ func (r spelledRange) checkIn(path string, ours Range) error {
 	ignored := func(key, value string) error {
 		return &cni.FieldError{
 			Key: path + "." + key, Value: value,
-			Reason: "is a key of whereabouts that this plugin ignores, so pods would get addresses beyond it",
+			Reason: "is a whereabouts key that this plugin ignores, so pods would get IPs outside this bound",
 			Fix:    `write the bounds as "rangeStart" and "rangeEnd", next to "subnet"`,
 		}
 	}

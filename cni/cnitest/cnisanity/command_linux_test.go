@@ -109,14 +109,14 @@ func TestExaminesGoodPlugins(t *testing.T) {
 		t.Run(plugin, func(t *testing.T) {
 			got := here.run(t, nil, "-plugin", here.path(plugin), "-run", quick)
 			require.Equal(t, exitKept, got.status)
-			require.Contains(t, got.stdout, plugin+" keeps the specification: ")
+			require.Contains(t, got.stdout, plugin+" conforms to the specification: ")
 			require.Empty(t, got.stderr, "a root that has all rights needs no explanation")
 			require.Less(t, strings.Count(got.stdout, "\n"), 25, "the report is short")
 		})
 		t.Run(plugin+" without root", func(t *testing.T) {
 			got := here.run(t, withoutRights(t), "-plugin", here.path(plugin), "-run", quick, "-json", "-")
 			require.Equal(t, exitKept, got.status)
-			require.Contains(t, got.stderr, "not root: the plugin is examined in a user namespace")
+			require.Contains(t, got.stderr, "not running as root")
 			var report struct{ Verdict cnitest.Verdict }
 			require.NoError(t, json.Unmarshal([]byte(got.stdout), &report), "only the JSON is on standard output")
 			require.Equal(t, cnitest.Kept, report.Verdict)
@@ -131,7 +131,7 @@ func TestPluginThatCannotBeExecuted(t *testing.T) {
 	require.NoError(t, os.WriteFile(here.path("mine.sh"), []byte("#!/bin/sh\r\nexit 0\r\n"), 0o755))
 	got := here.run(t, nil, "-type", "bridge", "-plugin", "./mine.sh")
 	require.Equal(t, exitUnable, got.status)
-	require.Contains(t, got.stderr, here.path("mine.sh")+" cannot be executed: its lines end with CR LF")
+	require.Contains(t, got.stderr, here.path("mine.sh")+" cannot be executed: it has CRLF")
 	require.Empty(t, got.stdout)
 }
 
@@ -181,7 +181,7 @@ func TestExaminesABrokenPlugin(t *testing.T) {
 			require.Contains(t, got.stdout, "stdout attaching it {", "the observation")
 			require.Contains(t, got.stdout, "  fix   ")
 			require.Contains(t, got.stdout,
-				"one case again: cnisanity -plugin ./noisy -conf noisy.conf -profile ipam -run '^protocol/result$' -seed 5\n")
+				"to rerun one case: cnisanity -plugin ./noisy -conf noisy.conf -profile ipam -run '^protocol/result$' -seed 5\n")
 			require.NotContains(t, got.stdout, "\x1b", "no terminal is there")
 
 			var report cnitest.Report

@@ -56,8 +56,8 @@ func (o *options) conclude(report *cnitest.Report, interrupted error, out *outpu
 
 	if n := countBlocked(report); n > len(report.Outcomes)/3 {
 		report.Notes = append(report.Notes,
-			fmt.Sprintf("%d cases were skipped, because ADD does not work with this configuration: "+
-				"repair that first, or give another configuration with -conf", n))
+			fmt.Sprintf("%d cases were skipped, because ADD does not work with this configuration: fix that first, "+
+				"or pass another configuration with -conf", n))
 	}
 
 	err := out.write(report, o)
@@ -91,8 +91,8 @@ func countBlocked(report *cnitest.Report) int {
 
 func (o *options) announce(t *target, stderr io.Writer) {
 	if unprivileged() {
-		fmt.Fprintln(stderr, "not root: the plugin is examined in a user namespace, in which it is root; "+
-			"cases that need more privileges are skipped, with the reason")
+		fmt.Fprintln(stderr,
+			"not running as root: testing the plugin in a user namespace, and skipping cases that need more privileges")
 	}
 	if o.conf == "" && o.verbose {
 		fmt.Fprintf(stderr, "configuration: %s\n", t.Config)

@@ -120,7 +120,7 @@ func (c child) reexec(ctx context.Context, mark string, attr *syscall.SysProcAtt
 	if err == nil || (errors.As(err, &exit) && status >= 0) {
 		return status, nil
 	}
-	return exitUnable, fmt.Errorf("examination ended early: %w", err)
+	return exitUnable, fmt.Errorf("test run ended early: %w", err)
 }
 
 // runInit acts as PID 1: it mounts /proc for its namespace and runs the command there. When
@@ -151,7 +151,7 @@ func makeMountsPrivate() error {
 // explainRefusal explains why the namespaces are not available, with a fix.
 func explainRefusal(err error) error {
 	if errors.Is(err, unix.ENOSPC) {
-		err = fmt.Errorf("the limit of the kernel is reached: %w", err)
+		err = fmt.Errorf("the kernel's namespace limit is reached: %w", err)
 	}
 	return fmt.Errorf("create namespaces for the plugin: %w\n%s", err, fixHint())
 }
@@ -174,8 +174,8 @@ func fixHint() string {
 		}
 	}
 
-	b.WriteString("or run it as root, which needs no user namespace: sudo cnisanity …; " +
-		"in a container it takes --privileged")
+	b.WriteString(
+		"or run it as root, which needs no user namespace: sudo cnisanity …; in a container it needs --privileged")
 	return b.String()
 }
 
@@ -245,7 +245,8 @@ func hideState(dir string, needed []string) error {
 	if slices.ContainsFunc(hiddenDirs(), within) && !slices.ContainsFunc(needed, within) {
 		return os.MkdirAll(dir, 0o755)
 	}
-	return fmt.Errorf("does not exist; make it first: only those below %s are made here", strings.Join(hiddenDirs(), ", "))
+	return fmt.Errorf("does not exist; create it first (only directories under %s are created automatically)",
+		strings.Join(hiddenDirs(), ", "))
 }
 
 // hide mounts an empty directory over an existing one, and makes the needed parts visible

@@ -97,6 +97,6 @@ func TestWithoutProc(t *testing.T) {
 		cmd.Path = testenv.Tool(t, "unshare")
 	}, "-plugin", here.path("cnikit-ipam"), "-run", quick)
 	require.Equal(t, exitKept, got.status)
-	require.Contains(t, got.stderr, "not root")
-	require.Contains(t, got.stdout, "cnikit-ipam keeps the specification: ")
+	require.Contains(t, got.stderr, "not running as root")
+	require.Contains(t, got.stdout, "cnikit-ipam conforms to the specification: ")
 }

@@ -39,7 +39,7 @@ func (l *stringList) String() string { return strings.Join(*l, string(os.PathLis
 func (l *stringList) Set(s string) error {
 	for part := range strings.SplitSeq(s, string(os.PathListSeparator)) {
 		if part == "" {
-			return errors.New("names no directory")
+			return errors.New("the directory name is empty")
 		}
 		*l = append(*l, part)
 	}
@@ -49,7 +49,7 @@ func (l *stringList) Set(s string) error {
 const usage = `Usage: cnisanity -plugin PATH [-conf FILE] [flags]
 
 Checks a CNI plugin against the specification, and its cleanup after faults of its
-environment. Exit status: 0 kept, 1 broken, 2 could not be examined.
+environment. Exit status: 0 passed, 1 a rule is broken, 2 could not be tested.
 
   cnisanity -plugin /opt/cni/bin/bridge               a well-known type, by default configuration
   cnisanity -plugin ./mine -conf mine.conf            any plugin; FILE is a plugin object or a list
@@ -75,37 +75,39 @@ func parseOptions(args []string, stderr io.Writer) (*options, error) {
 	case err != nil:
 		return nil, fmt.Errorf("%w; see cnisanity -help", err)
 	case flags.NArg() > 0:
-		return nil, fmt.Errorf("argument %q: only flags are taken; see cnisanity -help", flags.Arg(0))
+		return nil, fmt.Errorf("unexpected argument %q: only flags are accepted; see cnisanity -help", flags.Arg(0))
 	}
 	return o, o.complete()
 }
 
 func (o *options) register(flags *flag.FlagSet) {
-	flags.StringVar(&o.plugin, "plugin", "", "`path` of the executable; "+
-		"a name alone is looked for in -path, $CNI_PATH and /opt/cni/bin, not in the working directory")
+	flags.StringVar(&o.plugin, "plugin", "", "`path` of the executable; a bare name is looked up in -path, "+
+		"$CNI_PATH and /opt/cni/bin, not in the working directory")
 	flags.StringVar(&o.conf, "conf", "",
-		"`file` with a plugin object, or a list in which the plugin is, - is standard input; not needed for well-known types")
+		"`file` with the plugin's configuration or a conflist that contains it (- for standard input); "+
+			"not needed for well-known types")
 	flags.StringVar(&o.typ, "type", "", "type of the plugin, if it is not the `name` of the executable")
 	flags.StringVar(&o.profile, "profile", "",
 		"`kind` of plugin: interface, chained, ipam or meta; default: the kind of a well-known type, else interface")
 
-	flags.Var(&o.path, "path", "further `directory` with plugins it delegates to; may be repeated")
-	flags.Var(&o.dirs, "dir", "`directory` in which the plugin keeps state, to be watched and misused; may be repeated")
+	flags.Var(&o.path, "path", "additional `directory` to search for delegate plugins; may be repeated")
+	flags.Var(&o.dirs, "dir",
+		"`directory` where the plugin keeps state; cases inspect it, fill it and corrupt its files; may be repeated")
 	flags.Var(&o.share, "share",
-		"hidden `directory` that the plugin needs, for example for a daemon's socket; may be repeated")
+		"host `directory` to keep visible to the plugin, such as one with a daemon's socket; may be repeated")
 	flags.StringVar(&o.setup, "setup", "",
-		"shell `command` that prepares each node, in its network; {{dir}} in it is the directory of the case")
-	flags.BoolVar(&o.single, "single", false, "the network has room for one attachment on a node: "+
+		"shell `command` that prepares each test node, in its network namespace; {{dir}} expands to the case's directory")
+	flags.BoolVar(&o.single, "single", false, "the network supports only one attachment per node: "+
 		"skip the cases that need a second; implied by the types host-device, sriov and vlan")
-	flags.StringVar(&o.keep, "keep", "", "keep the files and calls of each case that finds something in this `directory`")
+	flags.StringVar(&o.keep, "keep", "", "save the files and calls of each case that finds a problem in this `directory`")
 	flags.StringVar(&o.args, "args", "", "CNI_ARGS of every attachment, as `K=V;K=V`")
 	flags.StringVar(&o.capabilities, "capabilities", "",
 		"values that the runtime provides for the capabilities of the configuration, as a JSON `object`")
 
 	flags.StringVar(&o.runs, "run", "", "run only the cases whose group/name matches the regular `expression`")
-	flags.StringVar(&o.skips, "skip", "", "leave out the cases whose group/name matches the regular `expression`")
+	flags.StringVar(&o.skips, "skip", "", "skip the cases whose group/name matches the regular `expression`")
 	flags.BoolVar(&o.list, "list", false,
-		"list the cases with the numbers of their rules, with -v also the rules, and exit; with -json as JSON")
+		"list the cases and their rule numbers, and exit; -v adds the rules, -json prints JSON")
 	flags.BoolVar(&o.version, "version", false, "print the version, and exit")
 
 	flags.Uint64Var(&o.seed, "seed", 0, "seed `number` of the random choices; default: a new one each time")
@@ -113,13 +115,13 @@ func (o *options) register(flags *flag.FlagSet) {
 		"time limit of one plugin call; also scales the kill tests")
 	flags.DurationVar(&o.budget, "budget", 0, "do not start another case after this time; default: no limit")
 	flags.BoolVar(&o.parallel, "parallel", false,
-		"examine several cases at once; for a plugin that keeps nothing outside its network namespaces and {{dir}}")
+		"run cases in parallel; only for a plugin that keeps no state outside its network namespaces and {{dir}}")
 
 	flags.StringVar(&o.json, "json", "",
-		"write the report as JSON to the `file`; - is standard output, instead of the report for people")
+		"write a JSON report to this `file`; - prints it instead of the text report")
 	flags.StringVar(&o.junit, "junit", "",
-		"write the report for CI systems to the `file`; - is standard output, instead of the report for people")
-	flags.BoolVar(&o.strict, "strict", false, "count a broken rule that should be kept like one that must be kept")
+		"write a JUnit report to this `file`; - prints it instead of the text report")
+	flags.BoolVar(&o.strict, "strict", false, `treat a broken "should" rule as a failure, like a "must" rule`)
 	flags.BoolVar(&o.verbose, "v", false, "print every case, and more of long documents; with -list, print the rules")
 	flags.BoolVar(&o.plain, "no-color", false,
 		"do not use colors, and print a line of progress every few seconds; the default without a terminal")
@@ -129,12 +131,12 @@ func (o *options) register(flags *flag.FlagSet) {
 func (o *options) complete() error {
 	switch {
 	case o.plugin == "" && !o.list && !o.version:
-		return errors.New("flag -plugin is missing: name the executable, as in cnisanity -plugin /opt/cni/bin/bridge")
+		return errors.New("flag -plugin is missing: set it to the executable, as in cnisanity -plugin /opt/cni/bin/bridge")
 	case o.json == "-" && o.junit == "-":
-		return errors.New("flags -json and -junit cannot both have standard output; give one a file")
+		return errors.New("flags -json and -junit cannot both write to standard output; set one to a file")
 	case o.parallel && len(o.dirs) > 0:
-		return errors.New("flags -parallel and -dir: cases would share the directory; " +
-			"leave one of the two out, or have the configuration name {{dir}}")
+		return errors.New(
+			"flags -parallel and -dir: cases would share the directory; remove one flag, or use {{dir}} in the configuration")
 	case o.timeout <= 0:
 		return fmt.Errorf("flag -timeout: %s: must be positive", o.timeout)
 	}

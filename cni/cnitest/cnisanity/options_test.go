@@ -57,7 +57,7 @@ func TestRefusesUnusableInput(t *testing.T) {
 			[]string{"-plugin", plugin, "-conf", list}, `no plugin of type "mine", only a, b; use -type`,
 		},
 		"no first plugin": {
-			[]string{"-plugin", bridge, "-conf", behind}, "plugin absent comes first, and is not in any of " + dir,
+			[]string{"-plugin", bridge, "-conf", behind}, "plugin absent is not in any of " + dir,
 		},
 		"profile": {
 			[]string{"-plugin", bridge, "-profile", "router"}, `"router" is not interface, chained, ipam or meta`,

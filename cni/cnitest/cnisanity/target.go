@@ -71,7 +71,7 @@ func (t *target) configure(o *options) error {
 			return fmt.Errorf("%w\n%s", err, t.example())
 		}
 		if err != nil {
-			return fmt.Errorf("%w; give a configuration with -conf, and its directories with -share and -dir", err)
+			return fmt.Errorf("%w; pass a configuration with -conf, and its directories with -share and -dir", err)
 		}
 		known.Path = t.Path
 		t.Target = known
@@ -91,7 +91,7 @@ func (t *target) configure(o *options) error {
 
 	for _, before := range typesBefore(config, t.Plugin) {
 		if !t.has(before) {
-			return fmt.Errorf("flag -conf: %s: plugin %s comes first, and is not in any of %s; give its directory with -path",
+			return fmt.Errorf("flag -conf: %s: the preceding plugin %s is not in any of %s; pass its directory with -path",
 				o.conf, before, strings.Join(t.Path, ", "))
 		}
 	}
@@ -135,7 +135,7 @@ func (t *target) delegate() string {
 // example returns an example configuration for a type without a default. It has no
 // cniVersion, so that the newest version is examined.
 func (t *target) example() string {
-	return fmt.Sprintf(`write one. For a plugin that makes the container's interface:
+	return fmt.Sprintf(`write one. For a plugin that creates the container's interface:
 
   cat > %[1]s.conf <<'EOF'
   {"name": "test", "type": %[2]q, "ipam": {"type": "host-local", "subnet": "10.88.0.0/24", "dataDir": "{{dir}}"}}
@@ -150,7 +150,7 @@ For a plugin that changes existing interfaces, and likewise with -profile ipam o
   cnisanity -plugin %[3]s -conf %[1]s.conf -profile chained
 
 Add the keys that the plugin requires; {{dir}} in them becomes a fresh directory for each case.
-For a well-known plugin under another file name, give its type: -type bridge`, t.Plugin, t.Plugin, t.executable)
+For a well-known plugin under another file name, pass its type: -type bridge`, t.Plugin, t.Plugin, t.executable)
 }
 
 // typeIn picks the type to examine from a configuration: name, which is the executable's file
@@ -330,7 +330,7 @@ func (o *options) executable() (string, error) {
 	case err != nil:
 		return "", fmt.Errorf("flag -plugin: %w", err)
 	case info.IsDir():
-		return "", fmt.Errorf("flag -plugin: %s is a directory; name the executable in it", path)
+		return "", fmt.Errorf("flag -plugin: %s is a directory; pass the executable in it", path)
 	case info.Mode()&0o111 == 0:
 		return "", fmt.Errorf("flag -plugin: %s is not executable; chmod +x %s", path, path)
 	}

@@ -39,25 +39,25 @@
       <property name="seed" value="42"></property>
     </properties>
     <testcase name="silent" classname="sample.status" time="0.020">
-      <skipped message="the plugin does not speak version 1.1.0, only [0.4.0 1.0.0]"></skipped>
+      <skipped message="the plugin does not support version 1.1.0, only [0.4.0 1.0.0]"></skipped>
     </testcase>
     <testcase name="error" classname="sample.status" time="0.020">
-      <skipped message="the plugin does not speak version 1.1.0, only [0.4.0 1.0.0]"></skipped>
+      <skipped message="the plugin does not support version 1.1.0, only [0.4.0 1.0.0]"></skipped>
     </testcase>
     <testcase name="exhausted" classname="sample.status" time="0.020">
-      <skipped message="the plugin does not speak version 1.1.0, only [0.4.0 1.0.0]"></skipped>
+      <skipped message="the plugin does not support version 1.1.0, only [0.4.0 1.0.0]"></skipped>
     </testcase>
     <testcase name="environment" classname="sample.status" time="0.020">
-      <skipped message="the plugin does not speak version 1.1.0, only [0.4.0 1.0.0]"></skipped>
+      <skipped message="the plugin does not support version 1.1.0, only [0.4.0 1.0.0]"></skipped>
     </testcase>
     <testcase name="code" classname="sample.status" time="0.020">
-      <skipped message="the plugin does not speak version 1.1.0, only [0.4.0 1.0.0]"></skipped>
+      <skipped message="the plugin does not support version 1.1.0, only [0.4.0 1.0.0]"></skipped>
     </testcase>
     <testcase name="delegate" classname="sample.status" time="0.020">
-      <skipped message="the plugin does not speak version 1.1.0, only [0.4.0 1.0.0]"></skipped>
+      <skipped message="the plugin does not support version 1.1.0, only [0.4.0 1.0.0]"></skipped>
     </testcase>
     <testcase name="binding" classname="sample.status" time="0.020">
-      <skipped message="the plugin does not speak version 1.1.0, only [0.4.0 1.0.0]"></skipped>
+      <skipped message="the plugin does not support version 1.1.0, only [0.4.0 1.0.0]"></skipped>
     </testcase>
   </testsuite>
   <testsuite name="gc" tests="1" failures="0" errors="0" skipped="1" time="0.020">

@@ -43,12 +43,12 @@ func (a *Attachment) ignoreRouters() error {
 		// Disabling IPv6 removes the addresses learned so far. AddAddresses enables it again.
 		_, err = a.Container.SetSetting("ipv6/conf/disable_ipv6", "1")
 	}
-	return a.unlessReadOnly("the container may take further IPv6 addresses and routes from router advertisements", err)
+	return a.unlessReadOnly("the container may get additional IPv6 addresses and routes from router advertisements", err)
 }
 
 // IgnoreContainer prevents the container from giving the node IPv6 routes through its end.
 func (a *Attachment) IgnoreContainer() error {
-	return a.unlessReadOnly("the container can give the node IPv6 routes by router advertisements",
+	return a.unlessReadOnly("the container can add IPv6 routes to the node by sending router advertisements",
 		a.Host.IgnoreAdvertisements())
 }
 
@@ -110,7 +110,7 @@ func explainRoute(err error) error {
 		return err
 	}
 	return &cni.FieldError{Key: "ipam.routes", Value: invalid.Route.Dst,
-		Reason: fmt.Sprintf("the IPAM plugin gave a route whose %s %v %s", invalid.Key, invalid.Value, invalid.Reason),
+		Reason: fmt.Sprintf("the IPAM plugin returned a route whose %s %v %s", invalid.Key, invalid.Value, invalid.Reason),
 		Fix:    invalid.Fix}
 }
 
@@ -227,7 +227,7 @@ func (a *Attachment) Introduce(ctx context.Context) error {
 	}
 
 	// Undo steps run in reverse, so the link goes before that plugin's DEL, and its rules cover the last packet too.
-	a.Undo("cut the link", func(_ context.Context, node *netif.Namespace) error {
+	a.Undo("delete the link", func(_ context.Context, node *netif.Namespace) error {
 		return node.Named(a.HostName()).Delete()
 	})
 	return nil

@@ -67,7 +67,7 @@ func (a *Attachment) firstInUse(holderOf func(netip.Addr) (netif.Link, error)) (
 	for _, addr := range Hosts(a.Layout.Addresses()) {
 		holder, err := holderOf(addr)
 		if err != nil {
-			return netip.Addr{}, netif.Link{}, fmt.Errorf("look for another user of %s: %w", addr, err)
+			return netip.Addr{}, netif.Link{}, fmt.Errorf("check whether %s is in use: %w", addr, err)
 		}
 		if holder.Index != 0 && holder.Name != a.HostName() { // Plug replaces the attachment's own leftover
 			return addr, holder, nil

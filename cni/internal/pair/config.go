@@ -37,14 +37,14 @@ func CheckLink(kind string) error {
 	if slices.Contains([]string{"", "veth", netkit}, kind) {
 		return nil
 	}
-	return &cni.FieldError{Key: "link", Value: kind, Reason: "is not a kind of pair", Fix: `use "veth" or "netkit"`}
+	return &cni.FieldError{Key: "link", Value: kind, Reason: "is not a supported link type", Fix: `use "veth" or "netkit"`}
 }
 
 // explainLink names the key "link" if the kernel lacks its kind.
 func (c Config) explainLink(err error) error {
 	if c.Link == netkit && errors.Is(err, errors.ErrUnsupported) {
 		return &cni.FieldError{
-			Key: "link", Value: c.Link, Reason: err.Error(), Fix: "leave it out for veth, or use another kernel",
+			Key: "link", Value: c.Link, Reason: err.Error(), Fix: "omit it for veth, or use another kernel",
 		}
 	}
 	return err
@@ -57,8 +57,8 @@ func CheckBackend(backend string) error {
 		return nil
 	}
 	return &cni.FieldError{
-		Key: "ipMasqBackend", Value: backend, Reason: "is not a backend",
-		Fix: "leave it out: the plugin always uses nftables",
+		Key: "ipMasqBackend", Value: backend, Reason: "is not a supported backend",
+		Fix: "omit it: the plugin always uses nftables",
 	}
 }
 

@@ -87,7 +87,7 @@ func (a *Attachment) deleteHostEnd() error {
 	owner, _ := a.ownerOf(host)
 	foreign := host.Alias != "" && owner != a.Owner
 	if !host.Paired() || foreign {
-		a.Log.Info("leaving an interface that belongs to something else", "interface", host.Name,
+		a.Log.Info("not deleting an interface that belongs to something else", "interface", host.Name,
 			"kind", host.Kind, "alias", host.Alias)
 		return nil
 	}
@@ -121,7 +121,7 @@ func (a *Attachment) deleteContainerEnd(served func(netif.Link) bool) error {
 	}
 
 	if !a.attachedHere(link, host, served) {
-		a.Log.Info("leaving the container's interface, which belongs to something else", "interface", link.Name,
+		a.Log.Info("not deleting the container's interface, which belongs to something else", "interface", link.Name,
 			"kind", link.Kind, "alias", host.Alias)
 		return nil
 	}

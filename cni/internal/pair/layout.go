@@ -31,8 +31,8 @@ func (c Config) buildLayout(allocated *cni.Result) (Layout, error) {
 		return Layout{DNS: c.DNS}, nil
 	}
 	if len(allocated.IPs) == 0 {
-		return Layout{}, &cni.FieldError{Key: "ipam.type", Value: c.IPAM, Reason: "the plugin gave no address",
-			Fix: "give it a range with free addresses"}
+		return Layout{}, &cni.FieldError{Key: "ipam.type", Value: c.IPAM, Reason: "the plugin returned no address",
+			Fix: "configure a range with free addresses"}
 	}
 
 	own := allocated.Clone()
@@ -62,7 +62,7 @@ func (c Config) buildLayout(allocated *cni.Result) (Layout, error) {
 func (c Config) completeIP(ip *cni.IP) error {
 	if c.MTU != 0 && c.MTU < MinIPv6MTU && ip.Address.Addr().Is6() {
 		return &cni.FieldError{Key: "mtu", Value: c.MTU,
-			Reason: fmt.Sprintf("the container gets the IPv6 address %s, and IPv6 needs %d bytes", ip.Address, MinIPv6MTU),
+			Reason: fmt.Sprintf("the container gets the IPv6 address %s, and IPv6 needs an MTU of %d", ip.Address, MinIPv6MTU),
 			Fix:    fmt.Sprintf("use at least %d, or a range without IPv6", MinIPv6MTU)}
 	}
 	if !c.Gateway {
@@ -79,7 +79,7 @@ func (c Config) completeIP(ip *cni.IP) error {
 	case LinkLocal(ip.Gateway) && ip.Address.Addr().Is6() && ip.Gateway != ip.Address.Addr():
 		return nil
 	case !ip.Address.Contains(ip.Gateway) && !mayBeOutside:
-		return c.gatewayError(ip, "is outside the subnet, so that the node cannot be it")
+		return c.gatewayError(ip, "is outside the subnet, so the node cannot act as the gateway")
 	case ip.Gateway == ip.Address.Addr():
 		return c.gatewayError(ip, "is the container's own address")
 	}
@@ -92,7 +92,8 @@ func (c Config) gatewayError(ip *cni.IP, reason string) error {
 		fix += ", or set isGateway and isDefaultGateway to false"
 	}
 	return &cni.FieldError{Key: "ipam.type", Value: c.IPAM,
-		Reason: fmt.Sprintf("the plugin gave the address %s, whose gateway %s %s", ip.Address, ip.Gateway, reason), Fix: fix}
+		Reason: fmt.Sprintf("the plugin returned the address %s, whose gateway %s %s",
+			ip.Address, ip.Gateway, reason), Fix: fix}
 }
 
 // addDefaultRoutes adds a default route for each family without one.

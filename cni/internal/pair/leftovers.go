@@ -26,7 +26,8 @@ func (a *Attachment) removeStaleRules(ctx context.Context) error {
 	if !missing[nat.MasqueradeTable] && !a.Masquerade && a.openRules() == nil {
 		err := a.rules.Masquerade.DeleteStale(a.ruleOwner(), a.isGone, a.Layout.Addresses()...)
 		if err := ignoreUnsupported(err); err != nil {
-			a.Log.Warn("the container may be masqueraded like a dead container with the same address", "error", err)
+			a.Log.Warn("stale masquerade rules of a deleted container with the same IP may apply to this container",
+				"error", err)
 		}
 	}
 
@@ -50,7 +51,7 @@ func (a *Attachment) removeStaleRules(ctx context.Context) error {
 		})
 	})
 	if err != nil && !found {
-		a.Log.Warn("the ports of a dead container with the same address may lead to this container", "error", err)
+		a.Log.Warn("stale host ports of a deleted container with the same IP may forward to this container", "error", err)
 		return nil
 	}
 	return err
@@ -152,6 +153,6 @@ func (a *Attachment) flushConntrack(addrs []netip.Addr) {
 	}
 
 	if err := nat.DeleteFlowsOf(addrs...); err != nil {
-		a.Log.Warn("connections of the container stay in the connection tracking until they time out", "error", err)
+		a.Log.Warn("the container's conntrack entries remain until they time out", "error", err)
 	}
 }

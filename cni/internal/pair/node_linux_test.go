@@ -118,7 +118,7 @@ func TestUnknownLink(t *testing.T) {
 	eachKind(t, func(t *testing.T, n *node) {
 		n.keys = `, "link": "tap"`
 		require.ErrorContains(t, n.run(cni.CommandAdd, newPod(t, 8080)),
-			`link="tap": is not a kind of pair; use "veth" or "netkit"`)
+			`link="tap": is not a supported link type; use "veth" or "netkit"`)
 	})
 }
 

@@ -258,14 +258,14 @@ func (a *Attachment) checkHostEnd(ctx context.Context) error {
 func (a *Attachment) checkLeftover(old netif.Link) error {
 	switch other, parsed := a.ownerOf(old); {
 	case !old.Paired():
-		return a.conflictError("the node has a %s named %s, which is the name for this attachment; rename or remove it",
+		return a.conflictError("the node already has a %s named %s, and this attachment needs that name; rename or remove it",
 			old.Kind, old.Name)
 	case parsed && other != a.Owner:
-		return a.conflictError("the network %q has this attachment, through the node's %s; DEL it there first",
+		return a.conflictError("this attachment already exists in the network %q (host interface %s); DEL it there first",
 			other.Network, old.Name)
 	case old.Alias != "" && !parsed:
 		return a.conflictError(
-			"the node's %s, which is the name for this attachment, belongs to something else: its alias is %q",
+			"this attachment needs the host interface name %s, which belongs to something else: its alias is %q",
 			old.Name, old.Alias)
 	case old.Up || old.Carrier:
 		orphaned, err := a.Node.On(old).Orphaned()

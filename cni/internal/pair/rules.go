@@ -97,7 +97,7 @@ func (a *Attachment) AddRules(ctx context.Context) error {
 	}
 
 	if err := a.recordRules(); err != nil {
-		a.Log.Warn("the rules may not return after a reload of the firewall", "error", err)
+		a.Log.Warn("the rules may not be restored after a firewall reload", "error", err)
 	}
 	return nil
 }
@@ -154,7 +154,7 @@ func CheckRulesDir(dir string) error {
 	}
 	return &cni.FieldError{
 		Key: "rulesDir", Value: dir, Reason: "is not an absolute path",
-		Fix: "use one such as /run/cnikit/rules, or leave it out",
+		Fix: "use one such as /run/cnikit/rules, or omit it",
 	}
 }
 

@@ -28,7 +28,7 @@ func (t *keyLocks) lock(ctx context.Context, key wire.Key) error {
 		select {
 		case <-ended:
 		case <-ctx.Done():
-			return fmt.Errorf("wait for the end of an earlier request: %w", ctx.Err())
+			return fmt.Errorf("wait for an earlier request to finish: %w", ctx.Err())
 		}
 	}
 }

@@ -109,7 +109,7 @@ func (a *agent) attempt(ctx context.Context, key wire.Key, files []string) {
 		a.locks.unlock(key)
 	}
 	if err != nil {
-		a.Log.Warn("a queued DEL failed and is tried again later", "error", err)
+		a.Log.Warn("a queued DEL failed and will be retried", "error", err)
 	}
 
 	a.mu.Lock()
@@ -142,7 +142,7 @@ func (a *agent) runFiles(ctx context.Context, files []string) error {
 // happens once at most, the DEL runs again.
 func (a *agent) runEntry(ctx context.Context, e wire.Entry) error {
 	if _, err := a.call(ctx, e.Request); err != nil && cni.AsError(err).Code != cni.CodeUnknownContainer {
-		return fmt.Errorf("DEL of %s/%s: %w; to give it up, remove %s", e.ContainerID, e.IfName, err, e.File)
+		return fmt.Errorf("DEL of %s/%s: %w; to stop retrying, remove %s", e.ContainerID, e.IfName, err, e.File)
 	}
 	if current, err := wire.ReadEntry(e.File); err == nil && !bytes.Equal(current.Config, e.Config) {
 		return a.runEntry(ctx, current)
@@ -159,12 +159,12 @@ func (a *agent) read(files []string) (entries []wire.Entry, failed error) {
 		switch e, err := wire.ReadEntry(file); {
 		case errors.Is(err, fs.ErrNotExist): // a request has run it meanwhile
 		case errors.Is(err, wire.ErrDamaged):
-			a.Log.Error("a queued DEL is set aside; a GC removes its attachment", "error", err)
+			a.Log.Error("skipping a damaged queued DEL; GC will remove its attachment", "error", err)
 			failed = errors.Join(failed, os.Rename(file, file+".damaged"))
 		case err != nil:
 			failed = errors.Join(failed, err)
 		case a.service(e.Service) == nil:
-			a.Log.Warn("a queued DEL stays for an agent that has its service", "service", e.Service, "file", file)
+			a.Log.Warn("keeping a queued DEL for a service that this agent does not provide", "service", e.Service, "file", file)
 		default:
 			entries = append(entries, e)
 		}

@@ -95,7 +95,7 @@ func (a *agent) admit(ctx context.Context, command cni.Command) error {
 		select {
 		case <-a.replayed:
 		case <-ctx.Done():
-			return retryLater(errors.New("it runs the queued DELs first"))
+			return retryLater(errors.New("it is still replaying queued DELs"))
 		}
 	}
 
@@ -136,7 +136,7 @@ func (a *agent) withKeyLock(ctx context.Context, r wire.Request, conn *net.UnixC
 	// The runtime moves on once a plugin has exited, so a later request may have overtaken this one. We ask
 	// the socket, because the context learns of a closed connection too late.
 	if wire.HungUp(conn) {
-		return nil, retryLater(errors.New("the plugin has ended"))
+		return nil, retryLater(errors.New("the plugin has exited"))
 	}
 
 	out, err := a.call(ctx, r)

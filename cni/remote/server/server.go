@@ -119,7 +119,7 @@ func (s Server) validate() error {
 	case s.Plugin == nil && s.IPAM == nil && s.Notices == nil && s.MTU == nil:
 		return errors.New("the server does not have a service; set Plugin, IPAM, Notices or MTU")
 	case s.Notices != nil && s.Notices.Dir == "":
-		return errors.New("Notices.Dir is empty; name a directory for the records")
+		return errors.New("Notices.Dir is empty; set it to a directory for the records")
 	case min(s.Timeout, s.ReplayTime, s.Grace) < 0:
 		return fmt.Errorf("one of Timeout=%v, ReplayTime=%v and Grace=%v is negative; use 0 for the default",
 			s.Timeout, s.ReplayTime, s.Grace)
@@ -139,7 +139,7 @@ func (s Server) lock(ctx context.Context) (*os.File, error) {
 		return lock, err
 	}
 
-	s.Log.Warn("another agent has the socket; waiting for its end", "socket", s.Socket)
+	s.Log.Warn("another agent holds the socket; waiting for it to exit", "socket", s.Socket)
 	return flock.Lock(ctx, 50*time.Millisecond, open)
 }
 
@@ -192,7 +192,7 @@ func (a *agent) serve(ctx, work context.Context, listener net.Listener) error {
 func (a *agent) watchSocket(ctx context.Context) error {
 	for wait.Tick(ctx, interval) {
 		if _, err := os.Lstat(a.Socket); errors.Is(err, fs.ErrNotExist) {
-			return errors.New("the socket was removed; start the agent again")
+			return errors.New("the socket was removed; restart the agent")
 		}
 	}
 	return nil
@@ -243,5 +243,5 @@ func (a *agent) stopHandlers(cancel func(), lock *os.File) error {
 			cancel()
 		}
 	}
-	return fmt.Errorf("handlers still run %v after their contexts ended", a.Grace)
+	return fmt.Errorf("handlers are still running %v after their contexts were canceled", a.Grace)
 }

@@ -118,7 +118,7 @@ func Start(t testing.TB, socket string, serve func(ctx context.Context, socket s
 		}
 		select {
 		case <-ended:
-			t.Fatalf("the extension ended without a socket at %s", socket)
+			t.Fatalf("the extension exited without creating a socket at %s", socket)
 		case <-deadline:
 			t.Fatalf("the extension did not create a socket at %s", socket)
 		case <-time.After(2 * time.Millisecond):

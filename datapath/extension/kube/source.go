@@ -233,7 +233,7 @@ func (m *mirror) report(ctx context.Context) {
 		err := m.watcher.Client().Patch(types.MergePatchType).Resource(plural).Name(e.Name).SubResource("status").
 			Body(patch).Do(ctx).Error()
 		if err != nil && !errors.Is(err, context.Canceled) {
-			m.Log.Warn("the status of a DatapathExtension is not written", "extension", e.Name, "error", err)
+			m.Log.Warn("cannot update the status of a DatapathExtension", "extension", e.Name, "error", err)
 		}
 	}
 }

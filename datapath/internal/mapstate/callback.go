@@ -18,11 +18,11 @@ import (
 // CheckTimers refuses to keep a map with timers unless their callbacks do the same as those of the next version.
 func CheckTimers(old, next Definition, kept func(key string) bool) error {
 	if differ(old.Callbacks, next.Callbacks) {
-		return refuse("its timers would go on running the previous code of their callbacks")
+		return refuse("its timers would keep running the previous code of their callbacks")
 	}
 	for _, key := range next.Uses {
 		if !kept(key) {
-			return refuse("its timers would go on using the previous version of %q", key)
+			return refuse("its timers would keep using the previous version of %q", key)
 		}
 	}
 	return nil

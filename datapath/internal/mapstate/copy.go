@@ -139,7 +139,7 @@ func (c *entryCopier) run() (err error) {
 	// A full LRU map evicts entries instead of returning an error.
 	overflowed := err == nil && len(c.copied) > int(c.to.MaxEntries())
 	if errors.Is(err, syscall.E2BIG) || errors.Is(err, syscall.ENOSPC) || overflowed {
-		return refuse("its entries do not fit into %d", c.to.MaxEntries())
+		return refuse("it has more entries than the new max_entries of %d", c.to.MaxEntries())
 	}
 	return err
 }

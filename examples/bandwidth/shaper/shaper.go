@@ -90,7 +90,7 @@ func (c config) Validate() error {
 	for key, subnets := range map[string][]string{"shapedSubnets": c.ShapedSubnets, "unshapedSubnets": c.UnshapedSubnets} {
 		if len(subnets) > 0 {
 			return &cni.FieldError{
-				Key: key, Value: subnets, Unsupported: true, Reason: "limits apply to all traffic", Fix: "leave it out",
+				Key: key, Value: subnets, Unsupported: true, Reason: "limits apply to all traffic", Fix: "remove it",
 			}
 		}
 	}
@@ -106,10 +106,12 @@ func (b bucket) validate(key string) error {
 	case b.rate != 0 && (b.rate < 1e3 || b.rate > 1e15): // the range that Kubernetes allows
 		return &cni.FieldError{
 			Key: key + "Rate", Value: b.rate, Reason: "is not between 1k and 1P",
-			Fix: "give bits per second, such as 10000000, or 10M in an annotation",
+			Fix: "use bits per second, such as 10000000, or 10M in an annotation",
 		}
 	case b.burst/8 >= math.MaxUint32:
-		return &cni.FieldError{Key: key + "Burst", Value: b.burst, Reason: "is 4 GiB or more", Fix: "give fewer bits"}
+		return &cni.FieldError{
+			Key: key + "Burst", Value: b.burst, Reason: "is 4 GiB or more", Fix: "use a smaller burst, in bits",
+		}
 	}
 	return nil
 }
@@ -141,7 +143,7 @@ func withShaping(r *request, fn func(shaping) error) (err error) {
 		s.hostEnd, err = end.Link()
 	}
 	if err != nil {
-		return fmt.Errorf("a bandwidth limit needs a pair of interfaces that leads to the node: %w", err)
+		return fmt.Errorf("a bandwidth limit needs a veth or netkit pair with one end on the node: %w", err)
 	}
 
 	return fn(s)

@@ -10,10 +10,10 @@ import (
 )
 
 // ErrInUse means that a table has elements of attachments.
-var ErrInUse = errors.New("attachments have something in it")
+var ErrInUse = errors.New("it is still in use by attachments")
 
 // ErrOtherMAC means that a port is restricted to another MAC address.
-var ErrOtherMAC = errors.New("the port admits another address")
+var ErrOtherMAC = errors.New("the port is restricted to another MAC address")
 
 // Owner is the attachment to which elements belong.
 type Owner struct{ Network, ContainerID, IfName string }

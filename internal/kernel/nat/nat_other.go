@@ -10,7 +10,7 @@ import (
 
 // This file has only the parts that portable code names. The Linux files document them.
 
-var errUnsupported = fmt.Errorf("translation of addresses needs Linux: %w", errors.ErrUnsupported)
+var errUnsupported = fmt.Errorf("NAT needs Linux: %w", errors.ErrUnsupported)
 
 type Masquerade struct{}
 

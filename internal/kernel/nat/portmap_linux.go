@@ -249,7 +249,7 @@ func (p *PortMap) Check(o Owner, targets ...Target) error {
 
 	over, missing, err := p.diffMappings()
 	if err == nil && len(over)+len(missing) > 0 {
-		err = fmt.Errorf("nftables: %d ports in table %s lead to the wrong container, or to none; "+
+		err = fmt.Errorf("nftables: %d host ports in table %s forward to the wrong container, or to none; "+
 			"the next ADD on the node repairs it", len(over)+len(missing), p.Conn.Name)
 	}
 	return err

@@ -24,10 +24,10 @@ func (r repair) String() string {
 		faults = append(faults, "its rules are missing or changed")
 	}
 	if len(r.lost) > 0 {
-		faults = append(faults, fmt.Sprintf("%d elements are missing, the first of %s", len(r.lost), r.lost[0].Comment))
+		faults = append(faults, fmt.Sprintf("%d elements are missing, the first for %s", len(r.lost), r.lost[0].Comment))
 	}
 	if len(r.dead) > 0 {
-		faults = append(faults, fmt.Sprintf("%d elements are left over, the first of %s", len(r.dead), r.dead[0].Comment))
+		faults = append(faults, fmt.Sprintf("%d elements are left over, the first for %s", len(r.dead), r.dead[0].Comment))
 	}
 	if n := len(r.unrecorded) + len(r.outdated); n > 0 {
 		faults = append(faults, fmt.Sprintf("%d records are missing or outdated", n))

@@ -73,7 +73,7 @@ func (t *table) Retire() error {
 			return err
 		}
 		if len(left) > 0 {
-			return fmt.Errorf("remove nftables table %s: left alone: %w, such as %s", t.Conn.Name, ErrInUse, left[0].Comment)
+			return fmt.Errorf("remove nftables table %s: %w, such as %s", t.Conn.Name, ErrInUse, left[0].Comment)
 		}
 
 		exists, err := t.Conn.Exists()
@@ -101,8 +101,8 @@ func (t *table) checkRules() error {
 	if name == "" {
 		return err
 	}
-	return fmt.Errorf("nftables: chain %s of table %s is missing or was changed, as by a reload of the firewall; "+
-		"a node agent repairs it, else restart the container", name, t.Conn.Name)
+	return fmt.Errorf("nftables: chain %s of table %s is missing or was changed, perhaps by a firewall reload; "+
+		"wait for the node agent to repair it, or restart the container", name, t.Conn.Name)
 }
 
 // ensureRules writes the table unless it has exactly its rules.

@@ -53,7 +53,7 @@ func (c *Conn) SetPromiscuous(l netlink.Link, on bool) error {
 	if on {
 		return c.onLink("set promiscuous mode of link", l, c.plain.SetPromiscOn)
 	}
-	return c.onLink("end promiscuous mode of link", l, c.plain.SetPromiscOff)
+	return c.onLink("disable promiscuous mode of link", l, c.plain.SetPromiscOff)
 }
 
 // BridgePort returns the settings and the state of a bridge port, or an error that matches

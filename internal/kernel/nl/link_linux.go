@@ -190,7 +190,7 @@ func (c *Conn) SetNoLinkLocal(l netlink.Link) error {
 	const none = 1 // IN6_ADDR_GEN_MODE_NONE of linux/if_link.h
 	families := nlsys.NewRtAttr(unix.IFLA_AF_SPEC, nil)
 	families.AddRtAttr(unix.AF_INET6, nil).AddRtAttr(unix.IFLA_INET6_ADDR_GEN_MODE, []byte{none})
-	return c.setLink("keep link-local addresses from link", l, families)
+	return c.setLink("disable link-local addresses on link", l, families)
 }
 
 // SetMTU sets the MTU in bytes.
@@ -229,15 +229,15 @@ func (c *Conn) SetMaster(l, master netlink.Link) error {
 
 // SetNoMaster removes a link from its master; without a master it does nothing.
 func (c *Conn) SetNoMaster(l netlink.Link) error {
-	return c.onLink("release from its master link", l, c.plain.LinkSetNoMaster)
+	return c.onLink("unset master of link", l, c.plain.LinkSetNoMaster)
 }
 
 // SetARP enables or disables neighbor resolution, which is on by default.
 func (c *Conn) SetARP(l netlink.Link, on bool) error {
 	if on {
-		return c.onLink("set address resolution on link", l, c.plain.LinkSetARPOn)
+		return c.onLink("enable ARP on link", l, c.plain.LinkSetARPOn)
 	}
-	return c.onLink("set no address resolution on link", l, c.plain.LinkSetARPOff)
+	return c.onLink("disable ARP on link", l, c.plain.LinkSetARPOff)
 }
 
 // onLink sends one write request for an existing link.

@@ -20,7 +20,7 @@ func (c *Conn) Neighbors(ifindex, family int) ([]netlink.Neigh, error) {
 		return append(v4, v6...), errors.Join(err4, err6)
 	}
 
-	return dump(c, "list", fmt.Sprintf("neighbours of link %d", ifindex), func() ([]netlink.Neigh, error) {
+	return dump(c, "list", fmt.Sprintf("neighbors of link %d", ifindex), func() ([]netlink.Neigh, error) {
 		return c.dumpNeighbors(ifindex, family)
 	})
 }
@@ -105,12 +105,12 @@ func (c *Conn) SetNeighbor(n *netlink.Neigh) error {
 	if entry.State == 0 {
 		entry.State = netlink.NUD_PERMANENT
 	}
-	return c.write("set neighbour", describeNeighbor(n), func() error { return c.plain.NeighSet(&entry) })
+	return c.write("set neighbor", describeNeighbor(n), func() error { return c.plain.NeighSet(&entry) })
 }
 
 // DelNeighbor deletes a neighbor entry. An absent entry or link is not an error.
 func (c *Conn) DelNeighbor(n *netlink.Neigh) error {
-	return c.del("delete neighbour", describeNeighbor(n), func() error { return c.plain.NeighDel(n) })
+	return c.del("delete neighbor", describeNeighbor(n), func() error { return c.plain.NeighDel(n) })
 }
 
 // SetFDB adds a forwarding entry of a VXLAN device or a bridge, or replaces the destination of an

@@ -145,14 +145,14 @@ func (c *Conn) SetARPNotify(l netlink.Link) error {
 func (c *Conn) KeepAdvertisements() error {
 	names, err := c.linksNeedingRA()
 	if err != nil {
-		return fmt.Errorf("look for links that live on router advertisements: %w", err)
+		return fmt.Errorf("look for links that depend on router advertisements: %w", err)
 	}
 
 	for _, name := range names {
 		if _, err := c.SetSysctl(acceptRA(name), "2"); err != nil && !errors.Is(err, ErrNotFound) {
-			return fmt.Errorf("%s takes its IPv6 routes from router advertisements, "+
-				"which IPv6 forwarding ends unless its accept_ra is 2: %w; "+
-				"set it where the node's settings are kept (/etc/sysctl.d), or give the node static IPv6 routes and set it to 0",
+			return fmt.Errorf("%s gets its IPv6 routes from router advertisements, "+
+				"which IPv6 forwarding disables unless its accept_ra is 2: %w; set it to 2 in /etc/sysctl.d, "+
+				"or configure static IPv6 routes and set it to 0",
 				name, err)
 		}
 	}

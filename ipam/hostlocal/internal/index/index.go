@@ -128,7 +128,7 @@ func (x *Index) Release(addr netip.Addr, container string, at time.Time) error {
 	if container != "" {
 		at, _, ok, err := x.find(leaseKey(container), n, findLease)
 		if err == nil && !ok {
-			err = fmt.Errorf("%s is not noted as leased: %w", addr, errDamaged)
+			err = fmt.Errorf("%s is not recorded as leased: %w", addr, errDamaged)
 		}
 		if err != nil {
 			return err

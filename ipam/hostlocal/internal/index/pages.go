@@ -59,17 +59,17 @@ func decodeHeader(b []byte) (h header, err error) {
 		return header{}, fmt.Errorf("header: %w: %w", errDamaged, err)
 	}
 	if h.Magic != magic || h.Version != version {
-		return header{}, fmt.Errorf("header of another format or version: %w", errDamaged)
+		return header{}, fmt.Errorf("unsupported header format or version: %w", errDamaged)
 	}
 	if !bytes.Equal(h.encode(), b[:headerSize]) {
-		return header{}, fmt.Errorf("header's checksum: %w", errDamaged)
+		return header{}, fmt.Errorf("wrong header checksum: %w", errDamaged)
 	}
 
 	plausible := func(pages uint32, n uint64, size int) bool {
 		return pages > 0 && pages <= maxPages && n <= uint64(pages)*uint64(slots(size))
 	}
 	if !plausible(h.LeasePgs, h.Entries, entrySize) || !plausible(h.ChunkPgs, h.Chunks, chunkSize) {
-		return header{}, fmt.Errorf("header's sizes: %w", errDamaged)
+		return header{}, fmt.Errorf("invalid sizes in header: %w", errDamaged)
 	}
 	return h, nil
 }
