@@ -119,7 +119,7 @@ func (p AddressPolicy) noAddress(n Node) Problem {
 
 	if a, _ := p.choose(n.Private); a.IsValid() && len(n.Addresses) == 0 && !p.roaming {
 		return problem(n.Name, NoAddress, "address", a.String(),
-			"is private, and the backend needs a public one; give the node one that the other nodes reach")
+			"is private, and the backend needs a public one; give the node an address that the other nodes can reach")
 	}
 
 	family := "IPv4 or IPv6"
@@ -129,7 +129,7 @@ func (p AddressPolicy) noAddress(n Node) Problem {
 	case OnlyIPv6:
 		family = "IPv6"
 	}
-	return p.missingFamily(n, family, "give the node one that the other nodes reach")
+	return p.missingFamily(n, family, "give the node an address that the other nodes can reach")
 }
 
 // missingFamily returns the problem of a node that has no address of the given family.

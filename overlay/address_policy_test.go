@@ -37,7 +37,7 @@ func TestAddressPolicy(t *testing.T) {
 func TestNodesOfDifferentFamilies(t *testing.T) {
 	nodes := []overlay.Node{at(good()[0], "192.0.2.1", "2001:db8::1"), at(good()[1], "2001:db8::2")}
 	for name, reason := range map[string]string{
-		"a": "prefer a family that they all have", "b": "let all nodes prefer IPv6",
+		"a": "family that they all have", "b": "prefer IPv6",
 	} {
 		got := overlay.Plan(nodes, overlay.Local{NodeName: name}, overlay.Policy{})
 		require.Empty(t, got.Peers)

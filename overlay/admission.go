@@ -87,11 +87,12 @@ func (s *claims) checkIdentity(c *candidate) {
 		return
 	}
 	if other, ok := s.winner(c, func(o *candidate) bool { return o.UID == c.UID }, s.macs[c.MAC]); ok {
-		c.reject(problem(c.Name, BadUID, "UID", c.UID, "the older node %q has the same; recreate one of them",
+		c.reject(problem(c.Name, BadUID, "UID", c.UID, "the older node %q has the same UID; recreate one of them",
 			other).with(other))
 	} else if other, ok := s.winner(c, always, s.macs[c.MAC]); ok {
 		c.reject(problem(c.Name, MACCollision, "UID", c.UID,
-			"gives the tunnel address %s, which the older node %q has; recreate one of them", c.MAC, other).with(other))
+			"results in the tunnel MAC address %s, which the older node %q already uses; recreate one of them",
+			c.MAC, other).with(other))
 	}
 }
 
@@ -101,11 +102,12 @@ func (s *claims) checkAddresses(c *candidate) {
 		return c.site != "" && c.site == o.site && (o.Underlay == a || o.private == a)
 	}
 	private := func(o *candidate) bool { return inSite(o, c.private) }
-	if c.site != "" && s.addressTaken(c, c.private, private, "give each node of a site its own, or each site its name") {
+	if c.site != "" && s.addressTaken(c, c.private, private,
+		"give each node in a site a unique address, or use a different name for each site") {
 		c.site = ""
 	}
 
-	const distinct = "give each node its own, or put the distinct one first"
+	const distinct = "give each node a unique address, or list its unique address first"
 	public := func(o *candidate) bool {
 		if o.Underlay == c.Underlay {
 			return !c.roams || !c.mayShare(o.verdict)
@@ -136,14 +138,14 @@ func (s *claims) addressTaken(c *candidate, a netip.Addr, has func(*candidate) b
 	lists := s.overlapping(p)
 	if other, ok := s.winner(c, func(o *candidate) bool { return overlapsOne(o.PodCIDRs, p) }, lists...); ok {
 		c.addProblems(problem(c.Name, AddressInPods, "address", a.String(),
-			"lies in a pod CIDR of the older node %q; use ranges for pods that do not contain nodes", other).with(other))
+			"lies in a pod CIDR of the older node %q; use pod ranges that contain no node addresses", other).with(other))
 		return true
 	}
 
 	other, ok := s.winner(c, has, lists...)
 	if ok {
 		c.addProblems(problem(c.Name, DuplicateAddress, "address", a.String(),
-			"the older node %q has the same; %s", other, fix).with(other))
+			"the older node %q has the same address; %s", other, fix).with(other))
 	}
 	return ok
 }
@@ -159,7 +161,7 @@ func (s *claims) checkPodCIDRs(c *candidate) {
 			continue
 		}
 
-		what := "overlaps one"
+		what := "overlaps a pod CIDR"
 		if kind == PodCIDROnNode {
 			what = "contains the address"
 		}

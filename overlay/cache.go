@@ -61,7 +61,7 @@ func (o CacheOptions) tunnel(b Backend) (Parameters, error) {
 
 	// The two merges differ only if both sides set a field, to different values.
 	if given.or(described) != described.or(given) {
-		return Parameters{}, fmt.Errorf("cache: Tunnel %q: backend %s has %q; leave it out, or change the backend",
+		return Parameters{}, fmt.Errorf("cache: Tunnel %q: backend %s has %q; omit it, or change the backend",
 			given, b.Name(), described)
 	}
 	return o.Tunnel.or(described), nil
@@ -102,7 +102,8 @@ func openCache(ctx context.Context, o CacheOptions, t *Tracker, engine *reconcil
 		nodes, err = dropContradicted(ctx, b, input, nodes)
 	}
 	if err != nil {
-		c.report(fmt.Errorf("read stored topology %s: %w; it is ignored, and replaced when the source delivers", c.Path, err))
+		c.report(fmt.Errorf("read stored topology %s: %w; it is ignored, and will be replaced once the node list arrives",
+			c.Path, err))
 	}
 
 	t.replan(func() {
@@ -170,7 +171,7 @@ func dropContradicted(ctx context.Context, b ComparingBackend,
 			return nil, err
 		}
 		if slices.Contains(names, input.local.NodeName) {
-			return nil, errors.New("the data path has other values for the own node, which may be newer")
+			return nil, errors.New("the datapath has different settings for this node, which may be newer")
 		}
 
 		for _, name := range names {
@@ -201,7 +202,8 @@ func (c *cache) restore(nodes map[string][]Node) {
 	}
 
 	stale := problem(c.head.Node, Stale, "topology of", c.head.Time.UTC().Format(time.RFC3339),
-		"is stale: it comes from %s, and nothing is deleted until the source delivers; check the source", c.Path)
+		"is stale: it comes from %s, and nothing is deleted until a current node list arrives; "+
+			"check the node source, such as the API server", c.Path)
 	c.tracker.stale = &stale
 }
 
@@ -303,7 +305,8 @@ func (c *cache) save() {
 
 	if err != nil {
 		c.spareBytes = 0
-		err = fmt.Errorf("store topology in %s: %w; a start without the source will lack the latest nodes",
+		err = fmt.Errorf(
+			"store topology in %s: %w; if the agent restarts while its node source is down, it will miss the latest nodes",
 			c.Path, stripPath(err))
 	}
 	c.report(err)

@@ -41,7 +41,7 @@ func checkData(data map[string]string) (valid map[string]string, key, reason str
 	for _, k := range slices.Sorted(maps.Keys(data)) {
 		fault := checkValue(k, data[k])
 		if fault == "" && len(valid) == maxValues {
-			fault = fmt.Sprintf("the node has %d values; publish up to %d", len(data), maxValues)
+			fault = fmt.Sprintf("the node has %d values; publish at most %d", len(data), maxValues)
 		}
 		switch {
 		case fault == "" && valid == nil:
@@ -77,7 +77,7 @@ func checkValue(key, value string) string {
 	case !validKey(key):
 		return fmt.Sprintf("is not a valid key; write up to %d letters and digits, with -_. between them", longestKey)
 	case len(value) > longestValue:
-		return fmt.Sprintf("its value has %d bytes; write up to %d", len(value), longestValue)
+		return fmt.Sprintf("its value has %d bytes; use at most %d", len(value), longestValue)
 	case !utf8.ValidString(value):
 		return "its value is not UTF-8; encode it in base64"
 	}

@@ -40,9 +40,9 @@ func TestBadDataCostOnlyTheirValue(t *testing.T) {
 		{map[string]string{"é": "v"}, `data "é": is not a valid key`},
 		{map[string]string{huge[:64]: "v"}, `…": is not a valid key`},
 		{map[string]string{huge: huge}, `…": is not a valid key`},
-		{map[string]string{"a": huge[:1025]}, `data "a": its value has 1025 bytes; write up to 1024`},
+		{map[string]string{"a": huge[:1025]}, `data "a": its value has 1025 bytes; use at most 1024`},
 		{map[string]string{"a": "\xff"}, `data "a": its value is not UTF-8`},
-		{map[string]string{"z": "v"}, `data "z": the node has 17 values; publish up to 16`},
+		{map[string]string{"z": "v"}, `data "z": the node has 17 values; publish at most 16`},
 		{map[string]string{"a": huge, "-": "", "z": ""}, `between them; 2 more values are not used`},
 	} {
 		nodes := good()

@@ -4,10 +4,13 @@
 //
 // A [Source] delivers [Node] values with unparsed strings. [Plan] turns them into a [Topology]: the usable peers,
 // and a [Problem] for each unusable value. A [Backend] writes a topology to the datapath as targets of one
-// [reconcile.Engine]. A [Tracker] connects the three, and [Run] is a complete node agent:
+// [reconcile.Engine]. A [Tracker] connects the three, and [Run] keeps them running:
 //
 //	tracker := overlay.TrackerOptions{Local: overlay.Local{NodeName: "node-a"}}
 //	err := overlay.Run(ctx, source, backend, overlay.RunOptions{Tracker: tracker})
+//
+// Run installs no CNI plugins and no tunnel filter. Most programs want the complete node agent in
+// [github.com/cnikit/cnikit/overlay/agent].
 //
 // A [Policy] chooses the addresses of nodes, in either family, and the paths between them.
 // A node behind NAT sends from a private address, see [Node].Private and Site.

@@ -120,8 +120,8 @@ func ExamplePlan() {
 	// Output:
 	// self node-a at 192.0.2.1 by tunnel, MAC 7a:5a:e4:b4:a7:28, pods [10.1.1.0/24]
 	// peer node-b at 192.0.2.2 by tunnel, MAC 82:58:1f:bb:48:c6, pods [10.1.2.0/24 fd00:2::/64]
-	// problem: node "node-c": pod CIDR "10.1.2.0/25": overlaps one of the older node "node-b"; assign the node another one
-	// problem: node "node-d": pod CIDR "10.1.4.1/24": has host bits set; write 10.1.4.0/24 if that is meant
+	// problem: node "node-c": pod CIDR "10.1.2.0/25": overlaps a pod CIDR of the older node "node-b"; assign the node another one
+	// problem: node "node-d": pod CIDR "10.1.4.1/24": has host bits set; write 10.1.4.0/24 if you mean that network
 }
 
 // A Tracker stores the nodes of a source and plans again after each change. This one has no backend and prints
@@ -138,7 +138,7 @@ func ExampleTracker() {
 	topology, _ := tracker.Topology()
 	fmt.Println("peers:", len(topology.Peers))
 	// Output:
-	// problems: [node "node-b": addresses "": do not contain an IPv4 or IPv6 unicast address; give the node one that the other nodes reach]
+	// problems: [node "node-b": addresses "": do not contain an IPv4 or IPv6 unicast address; give the node an address that the other nodes can reach]
 	// peers: 0
 }
 

@@ -95,11 +95,11 @@ func (h *hostSide) checkFamily(v *verdict, n Node) {
 	case !own.IsValid() || own.Is4() == v.siteAddress().Is4():
 	case v.Alternate.IsValid():
 		v.reject(problem(v.Name, NoAddress, "address", v.Underlay.String(),
-			"is its end of the tunnel, but this node lacks an %s address; give it one, or let all nodes prefer %s",
+			"is that node's tunnel endpoint, but this node has no %s address; add one, or configure all nodes to prefer %s",
 			familyOf(v.Underlay), familyOf(own)))
 	default:
 		v.reject(h.policy.addressPolicy().missingFamily(n, familyOf(own),
-			"give the node one, or let all nodes prefer a family that they all have"))
+			"give the node one, or configure all nodes to prefer an IP family that they all have"))
 	}
 }
 
@@ -116,7 +116,8 @@ func (h *hostSide) checkPodCIDRs(v *verdict) {
 		if h.inUse[p] {
 			fix = "it stays in use; remove that route or address, or " + fix
 		}
-		found.add(v.Name, HostOverlap, p.String(), "", "overlaps %s, which this host reaches otherwise; %s", h.taken[i], fix)
+		found.add(v.Name, HostOverlap, p.String(), "", "overlaps %s, which this host already routes elsewhere; %s",
+			h.taken[i], fix)
 		return !h.inUse[p]
 	})
 

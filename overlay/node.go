@@ -93,13 +93,13 @@ func parsePodCIDR(s string, reserved []netip.Prefix) (p netip.Prefix, reason str
 	case p.Addr().Is4In6():
 		return p, "is an IPv4 prefix in IPv6 form; write it as IPv4"
 	case p != p.Masked():
-		return p, "has host bits set; write " + p.Masked().String() + " if that is meant"
+		return p, "has host bits set; write " + p.Masked().String() + " if you mean that network"
 	case p.Addr().BitLen()-p.Bits() < 2:
 		return p, "is too small for a tunnel address, a gateway and a pod; use at least four addresses"
 	}
 
 	if i := slices.IndexFunc(reserved, p.Overlaps); i >= 0 {
-		return p, "overlaps " + reserved[i].String() + ", which has another use; choose a private range"
+		return p, "overlaps " + reserved[i].String() + ", which is reserved; choose a private range"
 	}
 	return p, ""
 }

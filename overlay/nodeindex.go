@@ -259,7 +259,7 @@ func (r record) fillGaps(taken map[string]int, policy AddressPolicy) (n Node, ga
 	n = r.delivered[0]
 	n.UID, n.Created = r.full.UID, r.full.Created
 	if r.delivered[0].UID == "" {
-		gaps = append(gaps, problem(n.Name, BadUID, "UID", "", "is missing; the last known, %q, %s", n.UID, retained))
+		gaps = append(gaps, problem(n.Name, BadUID, "UID", "", "is missing; the last known value, %q, %s", n.UID, retained))
 	}
 
 	// free reports whether no other node has taken any of the last known values.
@@ -272,7 +272,7 @@ func (r record) fillGaps(taken map[string]int, policy AddressPolicy) (n Node, ga
 	}
 
 	if a := policy.primaryIP(r.full); !n.sameAddresses(r.full) && free(n.Addresses, exclusiveIPs(r.full, policy)) {
-		gaps = append(gaps, policy.missingFamily(n, familyOf(a), fmt.Sprintf("the last known, %v, %s", a, retained)))
+		gaps = append(gaps, policy.missingFamily(n, familyOf(a), fmt.Sprintf("the last known value, %v, %s", a, retained)))
 		n.takeAddresses(r.full)
 	}
 
@@ -282,7 +282,7 @@ func (r record) fillGaps(taken map[string]int, policy AddressPolicy) (n Node, ga
 			kind = NoPodCIDR
 		}
 		gaps = append(gaps, problem(n.Name, kind, "pod CIDRs", joinFew(n.PodCIDRs),
-			"some are missing or cannot be used; the last known, %s, %s", joinFew(r.full.PodCIDRs), retained))
+			"some are missing or cannot be used; the last known value, %s, %s", joinFew(r.full.PodCIDRs), retained))
 		n.PodCIDRs = r.full.PodCIDRs
 	}
 	return n, gaps
@@ -302,12 +302,11 @@ func exclusiveIPs(n Node, policy AddressPolicy) []string {
 	})
 }
 
-const retained = "holds until the source has one again, or the node is deleted"
+const retained = "stays in use until the node gets a new one or is deleted"
 
 // lostSelf returns the problem for a list that no longer includes the local node. listed is the length of that list.
 func lostSelf(own string, listed int) Problem {
 	return Problem{Node: own, Kind: NotHere, Value: own, Message: fmt.Sprintf(
-		"node %q: is not among the nodes any more, which are %d now; "+
-			"the nodes that were known before stay until a list has it again; "+
-			"check that the source is complete", own, listed)}
+		"node %q: is no longer in the node list, which now has %d entries; "+
+			"the last known nodes stay in use until it is listed again; check that the list is complete", own, listed)}
 }

@@ -184,7 +184,7 @@ func TestPlanMACCollision(t *testing.T) {
 	require.Equal(t, "old", got.Peers[0].Name)
 	require.Equal(t, []Problem{{
 		Node: "young", Kind: MACCollision, Value: "1", Other: "old",
-		Message: `node "young": UID "1": gives the tunnel address 02:01:01:01:01:01, which the older node "old" has; recreate one of them`,
+		Message: `node "young": UID "1": results in the tunnel MAC address 02:01:01:01:01:01, which the older node "old" already uses; recreate one of them`,
 	}}, got.Problems)
 }
 

@@ -18,9 +18,12 @@ type RunOptions struct {
 	Cache   CacheOptions      // the topology on disk; off without a Path
 }
 
-// Run is a complete node agent: it reconciles the datapath of this node with the nodes of
-// the source, and repairs drift. It returns nil when ctx ends, and an error when the source,
-// the engine or the backend's Watch cannot continue. The datapath is kept in both cases.
+// Run reconciles the datapath of this node with the nodes of the source, and repairs drift. It returns nil when ctx
+// ends, and an error when the source, the engine or the backend's Watch cannot continue. The datapath is kept in both
+// cases.
+//
+// Run is only the core of a node agent: it installs no CNI plugins or conflist, and no filter that protects the tunnel.
+// Most programs want [github.com/cnikit/cnikit/overlay/agent], which adds those.
 func Run(ctx context.Context, source Source, backend Backend, o RunOptions) error {
 	a, err := NewAgent(source, backend, o)
 	if err != nil {
@@ -29,7 +32,7 @@ func Run(ctx context.Context, source Source, backend Backend, o RunOptions) erro
 	return a.Run(ctx)
 }
 
-// An Agent is the node agent of [Run], for programs that use its parts while it runs:
+// An Agent is the loop behind [Run], for programs that use its parts while it runs:
 // [reconcile.Engine.Wait] returns when the datapath matches the nodes.
 type Agent struct {
 	Tracker *Tracker

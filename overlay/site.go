@@ -127,7 +127,8 @@ func (h *hostSide) checkLocalSite(v *verdict) {
 
 	if v.site == "" && v.Public.IsValid() && (h.policy.DirectOnLink || h.policy.AlwaysDirect) {
 		v.addProblems(problem(v.Name, NoSite, "address", v.Public.String(),
-			"is translated to %v, and direct paths do not pass NAT; give the node a site, so that other sites tunnel to it",
+			"is translated to %v, and direct paths do not work through NAT; "+
+				"give the node a site, so that other sites tunnel to it",
 			v.Underlay))
 	}
 }

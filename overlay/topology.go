@@ -150,7 +150,7 @@ func admit(nodes []Node, policy AddressPolicy, mac func(uid string) MAC) []*cand
 func unknownSelf(name string, names []string) Problem {
 	p := Problem{Node: name, Kind: NotHere, Value: name}
 	if name == "" {
-		p.Message = `node "": the own name is empty; give the name that this node has among the nodes`
+		p.Message = `node "": the local node's name is empty; set it to this node's name in the node list`
 		return p
 	}
 
@@ -169,7 +169,7 @@ func unknownSelf(name string, names []string) Problem {
 	if len(known) > few {
 		which += fmt.Sprintf(" and %d more", len(known)-few)
 	} else if len(known) == 0 {
-		which, fix = "because the list does not have a named node", "add the node"
+		which, fix = "because no node in the list has a name", "add the node"
 	}
 	p.Message = fmt.Sprintf("node %q: is not among the nodes, %s; %s", name, which, fix)
 	return p
@@ -245,24 +245,24 @@ func (p Peer) String() string {
 	return fmt.Sprintf("%s at %s by %v, MAC %v, pods %v", p.Name, at, p.Path, p.MAC, p.PodCIDRs)
 }
 
-// The kinds of problems. Those marked "only here" depend on this host, so other nodes may not report them.
+// The kinds of problems. Some depend on this host, so other nodes may not report them.
 const (
 	BadName          = "bad-name"          // the name is missing, or another node has it
 	BadUID           = "bad-uid"           // the UID is missing, or another node has it
 	NoAddress        = "no-address"        // the node has no usable address
 	DuplicateAddress = "duplicate-address" // another node has the address
 	AddressInPods    = "address-in-pods"   // the address lies in a Pod CIDR of another node
-	MACCollision     = "mac-collision"     // the tunnel addresses derived from two UIDs are equal
+	MACCollision     = "mac-collision"     // the tunnel MAC addresses derived from two UIDs are equal
 	NoPodCIDR        = "no-pod-cidr"       // the node has no Pod CIDR
-	BadPodCIDR       = "bad-pod-cidr"      // not a valid prefix for pods
-	PodCIDROverlap   = "pod-cidr-overlap"  // another node has the Pod CIDR, a part of it or more
+	BadPodCIDR       = "bad-pod-cidr"      // the Pod CIDR is not a valid prefix for pods
+	PodCIDROverlap   = "pod-cidr-overlap"  // the Pod CIDR overlaps that of another node
 	PodCIDROnNode    = "pod-cidr-on-node"  // the Pod CIDR contains the address of a node
 	BadTunnel        = "bad-tunnel"        // an advertised parameter is not valid; the node is used without it
 	BadData          = "bad-data"          // a value of the data exceeds a limit; the node is used without it
-	HostOverlap      = "host-overlap"      // the Pod CIDR overlaps a destination of this host; only here
-	NotHere          = "not-here"          // the local node is unknown, or its address is not on this host; only here
-	NoSite           = "no-site"           // the local node is behind NAT, and direct paths need its site; only here
-	Stale            = "stale"             // the nodes come from the cache, see [CacheOptions]; only here
+	HostOverlap      = "host-overlap"      // the Pod CIDR overlaps a host route or address; reported only on this node
+	NotHere          = "not-here"          // the node is unlisted, or the host lacks its IP; reported only on this node
+	NoSite           = "no-site"           // direct paths behind NAT need a site; reported only on this node
+	Stale            = "stale"             // the node list is cached, see [CacheOptions]; reported only on this node
 )
 
 // A Problem is the reason why a node, or one of its Pod CIDRs, is not used.

@@ -82,7 +82,7 @@ func TestPlanProblems(t *testing.T) {
 		},
 		{
 			"pod cidr/everything", node("x", 0, "192.0.2.9", "0.0.0.0/0", "::/0"), onA,
-			"b2 c2", overlay.BadPodCIDR, "", "another use",
+			"b2 c2", overlay.BadPodCIDR, "", "reserved",
 		},
 		{"pod cidr/link-local", node("x", 0, "192.0.2.9", "fe80::/64"), onA, "b2 c2", overlay.BadPodCIDR, "", "fe80::/10"},
 		{"pod cidr/one bad, the other family stays",
@@ -101,7 +101,7 @@ func TestPlanProblems(t *testing.T) {
 		{"address/in the pods of an older node", node("x", 9, "10.1.2.77", "10.1.9.0/24"), onA,
 			"b2 c2", overlay.AddressInPods, "b", `lies in a pod CIDR of the older node "b"`},
 		{"overlap/equal, the older wins", node("x", 9, "192.0.2.9", "10.1.2.0/24"), onA, "b2 c2", overlay.PodCIDROverlap, "b",
-			`node "x": pod CIDR "10.1.2.0/24": overlaps one of the older node "b"; assign`},
+			`node "x": pod CIDR "10.1.2.0/24": overlaps a pod CIDR of the older node "b"; assign`},
 		{"overlap/inside", node("x", 9, "192.0.2.9", "10.1.2.128/25"), onA, "b2 c2", overlay.PodCIDROverlap, "b", `"b"`},
 		{"overlap/around", node("x", 9, "192.0.2.9", "10.1.0.0/16"), onA, "b2 c2", overlay.PodCIDROverlap, "a", `"a"`},
 		{
@@ -133,7 +133,7 @@ func TestPlanProblems(t *testing.T) {
 			Addresses: []string{"192.0.2.9"}}, onA, "b2 c2", overlay.BadName, "b", "older node has the same name"},
 		{"host/overlap with a route of this host", node("x", 0, "192.0.2.9", "172.17.0.0/16", "fd00:1:9::/64"),
 			overlay.Local{NodeName: "a", HostRoutes: prefixes("0.0.0.0/0", "172.17.128.0/17")},
-			"b2 c2 x1", overlay.HostOverlap, "", "overlaps 172.17.128.0/17, which this host reaches otherwise"},
+			"b2 c2 x1", overlay.HostOverlap, "", "overlaps 172.17.128.0/17"},
 		{"host/overlap with an own subnet", node("x", 9, "192.0.2.9", "192.0.2.128/25"),
 			overlay.Local{NodeName: "a", Underlay: prefixes("192.0.2.1/24")}, "b2 c2", overlay.HostOverlap, "", "192.0.2.0/24"},
 		{"host/a local problem does not give the prefix to the loser", node("x", 9, "192.0.2.9", "10.1.2.0/24"),
@@ -207,14 +207,14 @@ func TestPlanSelfUnknown(t *testing.T) {
 			"not all names", many, "a",
 			`node "a": is not among the nodes, which are "b", "c", "d" and 1 more; correct the name, or add the node`,
 		},
-		{"no names", nil, "a", `node "a": is not among the nodes, because the list does not have a named node; add the node`},
+		{"no names", nil, "a", `node "a": is not among the nodes, because no node in the list has a name; add the node`},
 		{
 			"nameless nodes do not count", []overlay.Node{{}}, "a",
-			`node "a": is not among the nodes, because the list does not have a named node; add the node`,
+			`node "a": is not among the nodes, because no node in the list has a name; add the node`,
 		},
 		{
 			"the own name is empty", good(), "",
-			`node "": the own name is empty; give the name that this node has among the nodes`,
+			`node "": the local node's name is empty; set it to this node's name in the node list`,
 		},
 	} {
 		t.Run(tc.rule, func(t *testing.T) {

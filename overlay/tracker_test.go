@@ -186,7 +186,7 @@ func peersOf(top overlay.Topology) string {
 // Each case makes the source deliver less data than before. Working state stays, and the gap is reported
 // until it is closed.
 func TestMissingDataChangesNothing(t *testing.T) {
-	const holds = "holds until the source has one again, or the node is deleted"
+	const holds = "stays in use"
 	without := func(name string, change func(*overlay.Node)) func(*overlay.Tracker) {
 		return func(tr *overlay.Tracker) {
 			for _, n := range good() {
@@ -208,7 +208,7 @@ func TestMissingDataChangesNothing(t *testing.T) {
 	}{
 		{
 			"address of a peer", without("b", func(n *overlay.Node) { n.Addresses = nil }), overlay.NoAddress,
-			"the last known, 192.0.2.2, " + holds,
+			"the last known value, 192.0.2.2, " + holds,
 		},
 		{"address of the own node", without("a", func(n *overlay.Node) { n.Addresses = nil }), overlay.NoAddress, `node "a"`},
 		{
@@ -237,19 +237,19 @@ func TestMissingDataChangesNothing(t *testing.T) {
 		},
 		{
 			"all nodes", list(func([]overlay.Node) []overlay.Node { return nil }), overlay.NotHere,
-			"is not among the nodes any more, which are 0 now; the nodes that were known before stay",
+			"now has 0 ",
 		},
 		{
 			"the own node", list(func(ns []overlay.Node) []overlay.Node { return ns[1:] }), overlay.NotHere,
-			"is not among the nodes any more, which are 2 now",
+			"now has 2 ",
 		},
 		{
 			"the own node and others", list(func(ns []overlay.Node) []overlay.Node { return ns[2:] }), overlay.NotHere,
-			"which are 1 now",
+			"now has 1 ",
 		},
 		{"all nodes, for the nodes of another network", list(func([]overlay.Node) []overlay.Node {
 			return []overlay.Node{node("x", 0, "192.0.2.2", "10.1.1.0/24"), node("y", 0, "192.0.2.9", "10.1.2.0/24")}
-		}), overlay.NotHere, "which are 2 now"},
+		}), overlay.NotHere, "now has 2 "},
 	} {
 		t.Run(tc.rule, func(t *testing.T) {
 			b := &backend{}
@@ -408,7 +408,7 @@ func TestHostRoutesTakeNothingAway(t *testing.T) {
 			if tc.overlaps {
 				require.Equal(t, []string{overlay.HostOverlap}, kinds(b.last()))
 				require.Contains(t, b.last().String(),
-					"overlaps "+tc.route+", which this host reaches otherwise; it stays in use; remove")
+					"overlaps "+tc.route+", which this host already routes elsewhere; it stays in use; remove")
 			} else {
 				require.Empty(t, b.last().Problems)
 				plan := overlay.Plan(good(), overlay.Local{NodeName: "a", HostRoutes: prefixes(tc.route)}, overlay.Policy{})

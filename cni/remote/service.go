@@ -10,6 +10,7 @@ import (
 
 	"github.com/cnikit/cnikit/cni"
 	"github.com/cnikit/cnikit/cni/remote/internal/wire"
+	"github.com/cnikit/cnikit/internal/advice"
 	"github.com/cnikit/cnikit/internal/document"
 	"github.com/cnikit/cnikit/internal/names"
 	"github.com/cnikit/cnikit/internal/ordered"
@@ -164,16 +165,16 @@ func (c Client) retry(ctx context.Context, r wire.Request) ([]byte, error) {
 
 // explain adds the code and a fix to an error that is not the answer of a handler.
 func (c Client) explain(command cni.Command, err error) error {
-	code, fix := cni.CodeTryAgain, "; see whether the agent runs on this node, and its log"
+	code, fix := cni.CodeTryAgain, "; check that the agent runs on this node, and read its log"
 	switch {
 	case errors.Is(err, errUnknown):
-		code, fix = cni.CodeInvalidConfig, "; switch the service on in the agent, or update the agent"
+		code, fix = cni.CodeInvalidConfig, "; enable the service in the agent, or upgrade the agent"
 	case errors.Is(err, wire.ErrUntrusted):
 		code, fix = cni.CodeInvalidConfig, ""
 		err = fmt.Errorf("is refused: %w", err)
 	case errors.Is(err, errAgentDown) && command == cni.CommandAdd:
-		fix += "; if it was uninstalled, install it again or remove its network " +
-			"(with cnikit's chart: uninstall=true, see docs/run/uninstall.md)"
+		fix += "; if it was uninstalled, reinstall it or remove its network (with cnikit's chart: uninstall=true, " +
+			"see " + advice.RepoURL + "docs/run/uninstall.md)"
 	case !unserved(err):
 		return err
 	}

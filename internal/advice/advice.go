@@ -1,10 +1,15 @@
-// Package advice has the parts of datapath's errors that tell a programmer which field or option to change.
+// Package advice has the URL with which messages link to the manual, and the parts of datapath's errors that tell a
+// programmer which field or option to change.
 //
 // The operator of an agent cannot change Go code. So these parts are errors of their own, wrapped with %w, and the
 // agent finds them by type and prints its flags instead.
 package advice
 
 import "fmt"
+
+// RepoURL goes before the path of a page in a message, because the reader may have no clone. The programs in examples
+// cannot import this package, so they repeat it as repoURL. Package archtest checks those copies and every link.
+const RepoURL = "https://github.com/cnikit/cnikit/blob/main/"
 
 // A Hint is advice with a fixed text.
 type Hint string
@@ -14,11 +19,11 @@ func (h Hint) Error() string { return string(h) }
 // The hints of package attach.
 const (
 	CgroupPath    Hint = "field Path is not in a cgroup2 file system"
-	JoinPrograms  Hint = "join programs as hooks of one entrypoint"
-	ReplaceQdisc  Hint = "replace it by clsact, or use TCX"
-	SetNetNS      Hint = "call from there, or attach it with NetNS"
+	JoinPrograms  Hint = "combine the programs as hooks of one entrypoint"
+	ReplaceQdisc  Hint = "replace it with clsact, or use TCX"
+	SetNetNS      Hint = "call from that namespace, or attach it with NetNS"
 	SetPriority   Hint = "set another Priority"
-	MigrateOnLoad Hint = "name it in LoadOptions.Migrate, or in Fresh to start with a new map"
+	MigrateOnLoad Hint = "list it in LoadOptions.Migrate, or in Fresh to start with a new map"
 )
 
 // The hints of package extension.
@@ -26,7 +31,7 @@ const (
 	AllowLink     Hint = "allow Link in the registration"
 	AllowUID      Hint = "allow this UID, or change its user"
 	GrantMap      Hint = "grant the map in the registration"
-	MigrateMap    Hint = "name it in Server.Migrate to convert or discard its data"
+	MigrateMap    Hint = "list it in Server.Migrate to convert or discard its data"
 	RaiseMapLimit Hint = "raise the host's limit for map memory"
 )
 
@@ -34,7 +39,7 @@ const (
 type Takeover uint32
 
 func (id Takeover) Error() string {
-	return fmt.Sprintf("use another place, or set Takeover to %d to replace that program", uint32(id))
+	return fmt.Sprintf("use another hook point, or set Takeover to %d to replace that program", uint32(id))
 }
 
 // In returns all advice in the tree of an error. [errors.As] would stop at the first.

@@ -10,12 +10,12 @@ package codes
 
 // Routes and underlay
 const (
-	ConflictingRoute    = "conflicting-route"     // a foreign route in the main table takes packets for pods
+	ConflictingRoute    = "conflicting-route"     // another program's route in the main table diverts pod traffic
 	DuplicateRoute      = "duplicate-route"       // another network, such as flannel, has its own route to a node's Pod CIDR
 	PolicyRoute         = "policy-route"          // a routing rule sends packets for pods to another table, as VPN clients do
 	GatewayInPodCIDR    = "gateway-in-pod-cidr"   // a Pod CIDR contains the host's default gateway
 	NoRouteToPeers      = "no-route-to-peers"     // the host has no route to any other node
-	NodeAddressMissing  = "node-address-missing"  // the host lacks the node's address, so the MTU of pods is unknown
+	NodeAddressMissing  = "node-address-missing"  // the host lacks the node's address, so the pod MTU is unknown
 	UnderlayAddress     = "underlay-address"      // the host lacks the node's address, so the tunnel has no underlay
 	UnderlayDown        = "underlay-down"         // a link to the other nodes is down or has no carrier
 	UnderlayInterface   = "underlay-interface"    // the link of `-underlay-interface` is absent or has no address
@@ -23,17 +23,17 @@ const (
 	DirectRoutesBlocked = "direct-routes-blocked" // nodes do not answer over [direct routes](configure.md#direct-routes)
 	BehindNAT           = "behind-nat"            // the host lacks the node's public address, so NAT must translate it
 	MTUTooLarge         = "mtu-too-large"         // the underlay cannot carry the configured MTU, or the minimum of IPv6; an advisory if the routes to a node have a [learned MTU](../design/vxlan.md#mtu)
-	PodMTU              = "pod-mtu"               // the MTU of pods is unknown, too large, or too small for IPv6
-	ForwardingOff       = "forwarding-off"        // the host does not forward, and the backend does not switch it on
+	PodMTU              = "pod-mtu"               // the pod MTU is unknown, too large, or too small for IPv6
+	ForwardingOff       = "forwarding-off"        // the host does not forward packets, and the backend does not enable forwarding
 	StrictRPFilter      = "strict-rp-filter"      // a strict reverse path filter drops packets between pods and nodes
 	SysctlReadOnly      = "sysctl-read-only"      // the agent cannot set a sysctl
 )
 
 // Tunnel
 const (
-	DeviceTaken             = "device-taken"               // a foreign link has the name of the tunnel device
-	VNITaken                = "vni-taken"                  // a foreign VXLAN device has the VNI on the same port
-	PortTaken               = "port-taken"                 // another program or device has a port on which the node receives a tunnel, or a hostPort, Service, NAT rule or IPVS service redirects it
+	DeviceTaken             = "device-taken"               // another program's link has the name of the tunnel device
+	VNITaken                = "vni-taken"                  // another program's VXLAN device uses the same VNI and port
+	PortTaken               = "port-taken"                 // another program or device uses a port on which the node receives a tunnel, or a hostPort, Service, NAT rule or IPVS service redirects it
 	TunnelDown              = "tunnel-down"                // the tunnel device is gone or down when the agent starts
 	TunnelBlocked           = "tunnel-blocked"             // a node answers on the underlay, but not through the tunnel
 	NarrowPath              = "narrow-path"                // small packets reach a node, but those of the pods' MTU are lost; `check` measures up to ten such paths, so repeat it after the fix
@@ -47,21 +47,21 @@ const (
 	WireGuardPeerWithoutKey = "wireguard-peer-without-key" // nodes lack a usable public key
 	WireGuardNoHandshake    = "wireguard-no-handshake"     // nodes do not answer a handshake; check that UDP port 51820 is open
 	WireGuardNoPodRange     = "wireguard-no-pod-range"     // `podRanges` does not cover the node's Pod CIDRs, so packets for unknown nodes leave [unencrypted](encrypt-traffic.md)
-	UnguardedPodRange       = "unguarded-pod-range"        // a pod range contains the node's address, so WireGuard's guard omits it
+	UnguardedPodRange       = "unguarded-pod-range"        // a pod range contains the node's address, so unencrypted packets to that range are not blocked
 )
 
 // Firewall and flowtable
 const (
-	FirewallDropsTunnel  = "firewall-drops-tunnel" // the host's firewall drops packets of the tunnel
+	FirewallDropsTunnel  = "firewall-drops-tunnel" // the host's firewall drops tunnel packets
 	FirewallDropsPods    = "firewall-drops-pods"   // the host's firewall drops packets from or to pods; an advisory if that only affects [sockets bound to a node's IP](prepare-hosts.md#firewalld), or host ports that `acceptForward` had opened
-	FirewallShieldsNode  = "firewall-shields-node" // the host's firewall keeps pods from their own node, which may be intended
-	FirewallOpened       = "firewall-opened"       // `acceptForward` overrides a chain's drop policy, so host ports and NodePorts [are open](prepare-hosts.md#forward-with-the-policy-drop); a note
+	FirewallShieldsNode  = "firewall-shields-node" // the host's firewall stops pods from reaching their own node, which may be intended
+	FirewallOpened       = "firewall-opened"       // `acceptForward` overrides a chain's drop policy, so host ports and NodePorts [are open](prepare-hosts.md#forward-with-the-policy-drop); this is only a note
 	FirewallUnreadable   = "firewall-unreadable"   // the host's rules cannot be read
 	TunnelNeedsNAT       = "tunnel-needs-nat"      // a NAT rule applies to packets for other nodes, but the tunnel is untracked
-	TunnelTracked        = "tunnel-tracked"        // packets of the tunnel use conntrack entries
+	TunnelTracked        = "tunnel-tracked"        // tunnel packets use conntrack entries
 	TunnelDrops          = "tunnel-drops"          // our rules have dropped packets to the tunnel
 	UnknownTunnelSource  = "unknown-tunnel-source" // the source filter drops tunnel packets from addresses that are not nodes
-	UntranslatedClient   = "untranslated-client"   // a [routed client](configure.md#clients-that-are-not-pods) cannot take the tunnel address, because that might let it past a policy; WireGuard drops it, and with VXLAN this is an advisory. Add the client to the `ipBlock`, or route each Pod CIDR to its own node
+	UntranslatedClient   = "untranslated-client"   // a [routed client](configure.md#clients-that-are-not-pods) is not translated to the tunnel address, because that might let it past a policy; WireGuard drops it, and with VXLAN this is an advisory. Add the client to the `ipBlock`, or route each Pod CIDR to its own node
 	UnprotectedTunnel    = "unprotected-tunnel"    // the filter cannot protect the tunnel, or protects a different tunnel from the backend's
 	FlowtableUnsupported = "flowtable-unsupported" // the kernel lacks flowtables
 	FlowtablePaused      = "flowtable-paused"      // the tunnel is changing, the node is migrating from flannel, or another program uses flowtables
@@ -73,7 +73,7 @@ const (
 const (
 	IPRangeFull            = "ip-range-full"            // no pod IP is free
 	StrandedPods           = "stranded-pods"            // pods have IPs outside the node's Pod CIDRs
-	PodAddressUnknown      = "pod-address-unknown"      // the route to a pod of ptp is lost, and its IP is ambiguous
+	PodAddressUnknown      = "pod-address-unknown"      // the route to a ptp pod is lost, and its IP is ambiguous
 	PodCheckFailed         = "pod-check-failed"         // CHECK of a pod has failed
 	GCFailed               = "gc-failed"                // GC has failed, or has kept an attachment
 	BrNetfilterMissing     = "br-netfilter-missing"     // the module `br_netfilter` is not loaded
@@ -98,19 +98,19 @@ const (
 	HostPortsIgnored   = "host-ports-ignored"  // the conflist lacks portmap, because of its template, or because the plugin or its kernel modules are missing
 	BandwidthIgnored   = "bandwidth-ignored"   // the runtime lacks `cnikit-bandwidth`
 	PluginChoice       = "plugin-choice"       // the node's plugin differs from the configured one
-	MixedPlugins       = "mixed-plugins"       // pods of ptp run beside a bridge
+	MixedPlugins       = "mixed-plugins"       // ptp pods and bridge pods run on one node, and cannot reach each other
 	UnmarkedLinks      = "unmarked-links"      // the plugin sets no owner alias on its links
 	PrivateNetNSMount  = "private-netns-mount" // the agent cannot see the namespaces of newer pods
 	OtherCNI           = "other-cni"           // the host has an interface of another CNI
-	FlannelPresent     = "flannel-present"     // flannel is on the node, and `-flannel` is not given
-	FlannelBlocked     = "flannel-blocked"     // the step of `-flannel` cannot be applied
+	FlannelPresent     = "flannel-present"     // flannel is on the node, and `-flannel` is not set
+	FlannelBlocked     = "flannel-blocked"     // the migration step in `-flannel` cannot be applied
 	FlannelPending     = "flannel-pending"     // that step is not finished, or needs attention before the next one
 )
 
 // Nodes and the API server
 const (
 	NodeProblem      = "node-problem"       // a node is invalid, or missing from the source; `kubectl cnikit` also uses it for a peer's problems, such as `unreachable` or `no-handshake`
-	NodesNotReceived = "nodes-not-received" // the agent runs on the stored topology
+	NodesNotReceived = "nodes-not-received" // the agent has not received the node list yet, and uses its cached copy
 	SourceError      = "source-error"       // the source of the nodes fails, or has an invalid entry
 	CacheError       = "cache-error"        // the stored topology cannot be read or written
 	APIUnreachable   = "api-unreachable"    // the API server does not answer, or ends watches at once
@@ -120,7 +120,7 @@ const (
 	APITLS           = "api-tls"            // the certificate is bad, or only one side speaks TLS
 	APIError         = "api-error"          // a request has failed for another reason, such as 429 or 5xx
 	APIListLate      = "api-list-late"      // the first list, or an informer's sync, takes more than 30 seconds
-	APIRestored      = "api-restored"       // the API server is back at an older state, and lacks Nodes
+	APIRestored      = "api-restored"       // the API server has reverted to an older state, and lacks Nodes
 	InformerOutdated = "informer-outdated"  // an informer has received nothing since an outage
 	CRDVersion       = "crd-version"        // a CRD serves no version that this program reads
 	AdvertiseFailed  = "advertise-failed"   // the Node's annotations cannot be written
@@ -155,13 +155,13 @@ const (
 	BPFPinsLost             = "bpf-pins-lost"             // the agent cannot read or restore its pins
 	BPFProgramAhead         = "bpf-program-ahead"         // a foreign program runs first and can skip required hooks; restart the agent, or before Linux 6.6 give that filter a priority above 155
 	BandwidthPluginConflict = "bandwidth-plugin-conflict" // before Linux 6.6, pod hooks conflict with the reference `bandwidth` plugin; use `cnikit-bandwidth`
-	EntrypointsNotAttached  = "entrypoints-not-attached"  // the agent cannot attach or repair its programs; another tool may hold the place
+	EntrypointsNotAttached  = "entrypoints-not-attached"  // the agent cannot attach or repair its programs; another tool may occupy the hook point
 	PodsWithoutHooks        = "pods-without-hooks"        // pods that started before `-extensions` have no hooks; recreate them
-	ExtensionCgroupInvalid  = "extension-cgroup-invalid"  // `-extension-cgroup` is not in cgroup2, or is the agent's own; mount the node's `/sys/fs/cgroup` elsewhere and name that
+	ExtensionCgroupInvalid  = "extension-cgroup-invalid"  // `-extension-cgroup` is not in cgroup2, or is the agent's own; mount the node's `/sys/fs/cgroup` elsewhere and set the flag to that path
 	ExtensionSourceFailed   = "extension-source-failed"   // the list of extensions cannot be read
 	ExtensionDown           = "extension-down"            // an extension does not answer, or not in time
-	ExtensionRefused        = "extension-refused"         // its answer, code, user or maps are refused; if you raise `-extension-map-mib`, raise the agent's memory limit too
-	ExtensionIdle           = "extension-idle"            // it hooks nothing on this node (an advisory unless its policy is Always); check its entrypoints and `-extension-points`
+	ExtensionRefused        = "extension-refused"         // the agent refuses an extension's answer, code, user or maps; if you raise `-extension-map-mib`, raise the agent's memory limit too
+	ExtensionIdle           = "extension-idle"            // an extension hooks nothing on this node (an advisory unless its policy is Always); check its entrypoints and `-extension-points`
 )
 
 // The agent
@@ -169,10 +169,10 @@ const (
 	TargetFailing     = "target-failing"     // a target cannot be read, or brought to its desired state; for "MTU of pods", check why the underlay's MTU changed, then recreate the pods or give the agent [SYS_ADMIN](prepare-hosts.md#pod-network-namespaces)
 	RolloutBlocked    = "rollout-blocked"    // a feature waits for its source or its eBPF programs, so [a rollout stops](#a-rollout-stops); also the deprecated `Hooks.Blockers`
 	DeletesHeld       = "deletes-held"       // an unusually large deletion is held back
-	RoundStuck        = "round-stuck"        // a round has run for five minutes
+	RoundStuck        = "round-stuck"        // a reconciliation round has run for five minutes
 	DirectoryReplaced = "directory-replaced" // a mounted directory was deleted or moved on the host, so the agent must restart
 	PartFailed        = "part-failed"        // a part of the agent has failed, and is retried
-	HTTPPortBusy      = "http-port-busy"     // another program has the port of `-http`
+	HTTPPortBusy      = "http-port-busy"     // another program is using the port of `-http`
 	PingNotPermitted  = "ping-not-permitted" // the agent lacks the capability `NET_RAW`
 	InvalidMetric     = "invalid-metric"     // a feature's metric is invalid
 	PermissionDenied  = "permission-denied"  // capabilities are missing, or a directory is not writable
@@ -207,5 +207,5 @@ const (
 	Feature           = "feature"            // `Node.Warn`, and the deprecated `Hooks.Warnings` and `Hooks.Advisories`
 	FeatureCheck      = "feature-check"      // `Feature.Check`
 	FeatureNote       = "feature-note"       // the deprecated `Hooks.Notes`
-	Unknown           = "unknown"            // an agent of an earlier release
+	Unknown           = "unknown"            // the finding comes from an agent of an earlier release
 )

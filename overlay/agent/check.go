@@ -66,7 +66,7 @@ the kernel may load modules. Paste the whole output into bug reports.`,
 			return nil
 		},
 	}, func(f *flag.FlagSet) {
-		f.StringVar(&d.HostRoot, "host-root", "/",
+		cli.PathVar(f, &d.HostRoot, "host-root", "/",
 			"the host's root `directory`, for reading the runtime's configuration")
 		f.BoolVar(&asJSON, "json", false, "print the results as JSON")
 	})
@@ -108,7 +108,7 @@ func (o *options) check(ctx context.Context, d *doctor.Doctor) {
 		pinged = d.Peers(ctx, topology, desc, v.Report)
 	} else if len(topology.Peers) > 0 {
 		d.Notef("peers", codes.CheckSkipped,
-			"are not pinged, because the backend %s does not give nodes addresses on the path of pods", o.Backend.Name())
+			"are not pinged, because the backend %s gives nodes no IPs in the pod network", o.Backend.Name())
 	}
 
 	if err != nil {
@@ -140,7 +140,8 @@ func (o *options) checkNetwork(ctx context.Context, d *doctor.Doctor) (usable ov
 	d.Nodes(ctx, o.Node, topology, faults)
 	d.Check("tunnel", availableMessage(a.description), a.obstacles()...)
 	if err != nil {
-		d.Notef("nodes", codes.CheckSkipped, "MTU, sysctls, routes and firewall are not checked without this node's record")
+		d.Notef("nodes", codes.CheckSkipped,
+			"MTU, sysctls, routes and firewall are not checked because this node's record is missing or unusable")
 		return usable
 	}
 
@@ -182,7 +183,8 @@ func (a *agent) plannedNotes() reconcile.Findings {
 func (a *agent) checkKernel(d *doctor.Doctor, plan reconcile.Plan) {
 	if err := unobserved(plan); err != nil {
 		d.Fail("state", reconcile.Finding{
-			Code: codes.StateUnreadable, Message: "cannot be read: " + err.Error(), Fix: "for rules the kernel needs nf_tables",
+			Code: codes.StateUnreadable, Message: "cannot be read: " + err.Error(),
+			Fix: "the kernel needs nf_tables for firewall rules",
 		})
 	}
 
@@ -223,14 +225,14 @@ func (a *agent) checkRoutes(d *doctor.Doctor) {
 func (a *agent) checkFirewall(d *doctor.Doctor) {
 	found, err := a.firewallFindings()
 	found = append(found, text.Findings(codes.FirewallUnreadable, "", err)...)
-	d.Check("firewall", "is not known to drop packets of the tunnel or of pods", found...)
+	d.Check("firewall", "no rule was found that drops tunnel or pod traffic", found...)
 
 	if a.description.Packets == (overlay.Packets{}) {
 		return
 	}
 	if reason := a.backend.Tracked(); reason != "" {
 		d.Notef("firewall", codes.TunnelTracked,
-			"packets of the tunnel use entries of connection tracking, because %s", reason)
+			"tunnel packets use conntrack entries, because %s", reason)
 	}
 
 	drops, err := a.backend.Drops()
@@ -239,7 +241,7 @@ func (a *agent) checkFirewall(d *doctor.Doctor) {
 	}
 	d.Fail("filter", unknownSources(drops)...)
 
-	counters := fmt.Sprintf("dropped packets to the tunnel: %d by the source filter, %d of pods, %d of routed clients",
+	counters := fmt.Sprintf("dropped packets to the tunnel: %d by the source filter, %d from pods, %d from routed clients",
 		drops.OfUnknownSources, drops.OfPods, drops.OfClients)
 	if drops.OfUnknownSources+drops.OfPods+drops.OfClients > 0 {
 		d.Notef("filter", codes.TunnelDrops, "%s", counters)
@@ -257,7 +259,8 @@ func (o *options) checkPlugin(d *doctor.Doctor) {
 	}
 
 	d.Notef("plugins", codes.UnmarkedLinks,
-		"the agent does not repair what %s has set up, and changes the MTU of pods only if that plugin marks their links%s",
+		"the agent does not repair what %s has set up, "+
+			"and changes the pods' MTU only if that plugin sets an owner alias on their links%s",
 		first.Type, o.missingNoticesHint())
 }
 

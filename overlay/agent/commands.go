@@ -36,8 +36,12 @@ CIDR, address, tunnel, source filter, plugins or conflist. Other causes of packe
 warnings.
 
 An invalid template causes a warning and leaves the existing conflist in place. The conflist
-lists the CNI versions that all its plugins support; a plugin outside -bin-dir counts as older
-than 1.1.0.`,
+lists the CNI versions that all its plugins support; a plugin outside -bin-dir is assumed not
+to support 1.1.0.
+
+Relative paths in flags are resolved against the working directory. The conflist passes
+-data-dir and -status-file to the plugins, so an agent in a container must see them at the same
+paths as the host.`,
 		Flags: o.runFlags,
 		Run: func(ctx context.Context, f *cli.Flags) error {
 			if err := o.configure(ctx, f, o.validateRun, host.CheckPrivileges, o.checkExecutables); err != nil {
@@ -52,8 +56,8 @@ func (o *options) checkExecutables() error { return o.files.CheckExecutables() }
 
 const inheritedFlags = `
 
-Accepts the flags of run. Without -node it starts from the running agent's flags; yours replace
-those values or extend their lists.`
+Accepts the flags of run. Without -node it starts from the running agent's flags; the flags that
+you pass replace those values, or are appended if the flag is repeatable.`
 
 // inherit makes a command take the flags of run, before its own.
 func (o *options) inherit(c cli.Command, own func(*flag.FlagSet)) cli.Command {
@@ -89,8 +93,9 @@ func (o *options) agentFlags(ctx context.Context, given map[string]string) []str
 		return nil
 	}
 	if v.Pod != "" && v.Pod != os.Getenv("POD_NAME") {
-		fmt.Fprintf(o.stderr, "%s: the agent's flags have the paths of its pod %s; run this there, or give -kubeconfig, "+
-			"and -conf-dir, -bin-dir and -conflist-template where the host's differ\n", o.Program, text.Word(v.Pod))
+		fmt.Fprintf(o.stderr, "%s: the agent's flags refer to paths inside its pod %s; run this command in that pod, "+
+			"or set -kubeconfig, and also -conf-dir, -bin-dir and -conflist-template if they differ on the host\n",
+			o.Program, text.Word(v.Pod))
 	}
 
 	if o.flags.Replaced("node") {
@@ -107,23 +112,23 @@ func installCommand(o *options) cli.Command {
 		About: "install the plugins, and optionally a conflist, once",
 		Text: `
 Atomically copies each of the conflist's plugins to the runtime's plugin directory, skipping
-identical files. Another program's file stays, with an error. The old plugins stay unless all
-new ones answer VERSION. The loopback plugin, which containerd needs, is installed only if no
-other program provides it.
+identical files. A file that belongs to another program is kept and reported as an error. The
+old plugins are replaced only if all new ones answer VERSION. The loopback plugin, which
+containerd needs, is installed only if no other program provides it.
 
 With -pod-cidrs it also writes a conflist, for a host without an agent. If that file exists and
 is not this network's conflist, nothing is installed.`,
 		Flags: func(f *cli.Flags) {
 			e := &o.Executables
 			f.Group(pluginsTitle, o.executablesFlag, func(f *flag.FlagSet) {
-				f.StringVar(&e.Dir, "bin-dir", cmp.Or(e.Dir, host.DefaultBinDir), "the runtime's plugin `directory`")
+				cli.PathVar(f, &e.Dir, "bin-dir", cmp.Or(e.Dir, host.DefaultBinDir), "the runtime's plugin `directory`")
 				f.BoolVar(&o.files.Replace, "replace", false, "replace files of other programs, except loopback")
 			})
 			f.Group(podsTitle, o.nameFlags, o.contentFlags, func(f *flag.FlagSet) {
 				f.Var(&podCIDRs, "pod-cidrs",
 					"write a conflist with these pod `prefixes`, such as 10.1.2.0/24,fd00:1:2::/64")
 				f.Var((*cli.Number)(&o.MTU), "mtu", "pod MTU in `bytes` (default: the plugin's)")
-				f.StringVar(&o.StatusFile, "status-file", "",
+				cli.PathVar(f, &o.StatusFile, "status-file", "",
 					"`file` under /run that STATUS reads; an agent must maintain it (default: none)")
 				f.StringVar(&o.files.Device, "device", "", "`name` of a device without which STATUS fails (default: none)")
 			})
@@ -162,7 +167,7 @@ func (o *options) validateInstall(podCIDRs []netip.Prefix) error {
 		"network", "bridge", "conf-dir", "conflist", "data-dir", "disable-gc", "mtu", "status-file", "device",
 	} {
 		if len(podCIDRs) == 0 && o.given(name) {
-			return fmt.Errorf("-%s: is for a conflist, and none is written; give -pod-cidrs as well, or leave it out", name)
+			return fmt.Errorf("-%s: applies only to a conflist, which needs -pod-cidrs; set that too, or omit this flag", name)
 		}
 	}
 
@@ -226,7 +231,7 @@ has not reached its sources yet, or some new pods cannot start.`,
 }
 
 func (o *options) statusFlag(f *flag.FlagSet) {
-	f.StringVar(&o.StatusFile, "status-file", o.StatusFile, "the agent's status `file`")
+	cli.PathVar(f, &o.StatusFile, "status-file", o.StatusFile, "the agent's status `file`")
 }
 
 func gcCommand(o *options) cli.Command {
@@ -237,8 +242,9 @@ func gcCommand(o *options) cli.Command {
 Compares leases, interfaces and cached results with the runtime's pods, and runs DEL for each
 attachment that the runtime does not list. It keeps attachments that are younger than -gc-grace
 or still have a network namespace, skips networks with disableGC, and deletes nothing if the
-list is incomplete. Without -cri-socket the cached results are the list, so a pod that ended
-without a DEL still counts. With neither, it frees the leases that have no interface.`,
+list is incomplete. Without -cri-socket it takes the list of pods from the runtime's cached
+results, so a pod that ended without a DEL still counts as running. If there is no cache either,
+it frees the leases that have no interface.`,
 		Run: func(ctx context.Context, f *cli.Flags) error {
 			if err := o.configure(ctx, f); err != nil {
 				return err
@@ -272,7 +278,7 @@ reason and exits with 1. Use it for probes in an image without a shell.`,
 		Run: func(_ context.Context, f *cli.Flags) error {
 			_ = o.configureByDefaults(f) // run reports it
 			if o.StatusFile == "" {
-				return cli.Invalid("-status-file", "", "is empty", "name the file that the agent keeps")
+				return cli.Invalid("-status-file", "", "is empty", "set it to the agent's status file")
 			}
 			if err := o.validateStatus(); err != nil {
 				return err

@@ -27,6 +27,7 @@ import (
 //
 // Its values are the defaults of the flags named in the comments, and errors refer to a value by its flag. A [Feature]
 // receives the effective values, in which an empty path means that a flag has disabled that file or directory.
+// Paths in a Config must be absolute; only those on the command line are resolved against the working directory.
 type Config struct {
 	Program string // name in messages and in the record of installed plugins; default: the name of the executable
 	Version string // default: the version that the go command has recorded
@@ -178,7 +179,7 @@ func Run(ctx context.Context, c Config, flags ...string) error {
 // program returns the command line: the standard commands, plus those of the features and of Config.
 func (o *options) program() cli.Program {
 	p := cli.Program{
-		Name: o.Program, About: "keeps the pod network of one node in line with the list of nodes.",
+		Name: o.Program, About: "keeps the pod network of one node in sync with the list of nodes.",
 		Commands: []cli.Command{
 			runCommand(o), installCommand(o), uninstallCommand(o), statusCommand(o), planCommand(o), checkCommand(o),
 			gcCommand(o), readyCommand(o), waitCommand(), echoCommand(o), versionCommand(o),

@@ -9,6 +9,7 @@ import (
 	"sync/atomic"
 	"time"
 
+	"github.com/cnikit/cnikit/internal/advice"
 	"github.com/cnikit/cnikit/internal/codes"
 	"github.com/cnikit/cnikit/internal/wait"
 	"github.com/cnikit/cnikit/overlay"
@@ -59,16 +60,16 @@ func (g *directGuard) blockers() reconcile.Findings {
 	if cause := g.firewall.Load(); cause != nil {
 		return reconcile.Findings{{
 			Level: reconcile.Blocker, Code: codes.DirectRoutesBlocked, Subject: "-direct",
-			Message: "this host's firewall blocks the new direct routes, by " + cause.Subject,
+			Message: "this host's firewall blocks the new direct routes; packets are dropped by " + cause.Subject,
 			Fix: "roll back, or let the firewalls of all nodes forward packets from the cluster's Pod CIDRs and nodes; " +
-				"see docs/run/prepare-hosts.md",
+				"see " + advice.RepoURL + "docs/run/prepare-hosts.md#firewalls",
 		}}
 	}
 	return reconcile.Findings{{
 		Level: reconcile.Blocker, Code: codes.DirectRoutesBlocked, Subject: "-direct",
 		Message: "the other nodes have not answered over the new direct routes",
-		Fix: "if that lasts, roll back; if only pings between the Pod CIDRs are filtered, admit them " +
-			"(or, with cnikit's chart, set interruptTraffic)",
+		Fix: "if this persists, roll back; " +
+			"if only pings between the Pod CIDRs are filtered, allow them (or, with cnikit's chart, set interruptTraffic)",
 	}}
 }
 
@@ -165,10 +166,10 @@ func (g *directGuard) endTrial() {
 func (g *directGuard) warning(silent overlay.Peer) reconcile.Finding {
 	return reconcile.Finding{
 		Code: codes.DirectRoutesBlocked, Subject: "-direct",
-		Message: fmt.Sprintf("-direct=%s: nodes such as %q do not answer between pod IPs",
+		Message: fmt.Sprintf("-direct=%s: nodes such as %q do not answer pings over the pod network",
 			g.agent.opts.underlay.Direct, silent.Name),
-		Fix: "if their agents run, use -direct=never (Helm value directRoutes), " +
-			"or let the network, firewalls and rp_filter pass packets with pod IPs, including pings",
+		Fix: "if their agents are running, use -direct=never (Helm value directRoutes), or allow packets with pod IPs, " +
+			"including pings, in the network, the firewalls and rp_filter",
 	}
 }
 

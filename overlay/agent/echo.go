@@ -38,8 +38,8 @@ and changes nothing on the node.`,
 			case timeout <= 0:
 				return cli.Invalid("-timeout", timeout.String(), "is not positive", "use a duration such as 10s")
 			case (listen == "") == (to+resolve == "" && !api):
-				return cli.Invalid("-listen", listen, "decides between server and client",
-					"give either it, or -to, -resolve or -api")
+				return cli.Invalid("-listen", listen, "exactly one of server and client mode is required",
+					"set -listen for a server, or -to, -resolve or -api for a client")
 			case listen != "":
 				return echo.Serve(ctx, text.List(listen), timeout)
 			}

@@ -145,8 +145,8 @@ func (a *agent) unpublishedFindings() (found reconcile.Findings) {
 		if self.Data[key] != data[key] {
 			found = append(found, reconcile.Finding{
 				Code: codes.BackendDataUnpublished, Subject: key,
-				Message: fmt.Sprintf("other nodes do not have the value %s=%q of this node's backend", key, data[key]),
-				Fix:     "add it to the data of the node in the source, or let the agent advertise it",
+				Message: fmt.Sprintf("other nodes have not received this node's backend value %s=%q", key, data[key]),
+				Fix:     "add it to the node's data in the node list, or run the agent with -advertise",
 			})
 		}
 	}

@@ -37,13 +37,13 @@ func (o *options) runFlags(f *cli.Flags) {
 	f.Group(podsTitle, o.nameFlags, o.contentFlags, func(f *flag.FlagSet) {
 		f.Lookup("conflist").Usage += "; replaces an existing file"
 		if o.Conflist.Template == nil {
-			f.BoolVar(&o.keepPlugin, "keep-plugin", false, "keep the plugin of the running pods or conflist, and "+
-				"apply -plugin only to new nodes; bridge and ptp pods on one node cannot reach each other")
+			f.BoolVar(&o.keepPlugin, "keep-plugin", false, "keep the plugin that this node's pods or conflist already use, "+
+				"and apply -plugin only to new nodes; bridge and ptp pods on one node cannot reach each other")
 		}
 		f.Var((*cli.Number)(&o.MTU), "mtu", "pod MTU in `bytes` (default: derived from the underlay)")
 	})
 	f.Group(pluginsTitle, o.executablesFlag, func(f *flag.FlagSet) {
-		f.StringVar(&o.Executables.Dir, "bin-dir", o.Executables.Dir, "install and repair the plugins in this "+
+		cli.PathVar(f, &o.Executables.Dir, "bin-dir", o.Executables.Dir, "install and repair the plugins in this "+
 			"`directory`, usually "+host.DefaultBinDir+"; empty: install them yourself")
 		f.Var((*services)(&o.Serve), "serve", "comma-separated `services` for the plugins: ipam assigns IPs in the "+
 			"agent, notices records each pod before its first packet; new pods then need the agent")
@@ -63,49 +63,51 @@ func (o *options) sourceFlags(f *flag.FlagSet) {
 	f.StringVar(&o.Node, "node", o.Node, "`name` of this node (default: $NODE_NAME)")
 	f.Lookup("node").DefValue = "" // the help must not depend on the environment
 	if o.Source == nil {
-		f.StringVar(&o.topology, "topology", o.topology, "`file` listing the nodes, unless another source is set")
+		cli.PathVar(f, &o.topology, "topology", o.topology, "`file` listing the nodes, unless another source is set")
 	}
 	f.Var((*cli.Interval)(&o.cache.MaxAge), "cache-max-age",
 		"ignore a -cache-file older than this `duration` (default: any age)")
 }
 
 func (o *options) cacheFlag(f *flag.FlagSet) {
-	f.StringVar(&o.cache.Path, "cache-file", "", "`file` caching the nodes, to start while the source is down; "+
+	cli.PathVar(f, &o.cache.Path, "cache-file", "", "`file` caching the nodes, to start while the source is down; "+
 		"empty: none (default: .cnikit-topology-NETWORK in -data-dir)")
 }
 
 func (o *options) graceFlag(f *flag.FlagSet) {
 	o.cache.Grace = 15 * time.Minute
-	f.Var((*cli.Interval)(&o.cache.Grace), "tunnel-grace", "after the port or VNI changes, assume the old values for "+
-		"this `duration` on nodes that advertise none; needs -cache-file")
+	f.Var((*cli.Interval)(&o.cache.Grace), "tunnel-grace", "after the port or VNI changes, "+
+		"assume for this `duration` that nodes which advertise neither still use the old values; needs -cache-file")
 }
 
 // nameFlags defines the flags that select a conflist.
 func (o *options) nameFlags(f *flag.FlagSet) {
 	c := &o.Conflist
 	f.StringVar(&c.Name, "conflist", c.Name, "file `name` in -conf-dir, ending in .conflist")
-	f.StringVar(&c.Dir, "conf-dir", c.Dir, "the runtime's conflist `directory`")
+	cli.PathVar(f, &c.Dir, "conf-dir", c.Dir, "the runtime's conflist `directory`")
 	f.StringVar(&o.Network, "network", o.Network, "network `name` in the conflist")
 	f.StringVar(&c.Bridge, "bridge", c.Bridge, "`name` of the pods' bridge")
 	if c.Template == nil {
-		f.StringVar(&c.Plugin, "plugin", c.Plugin, "`kind` of plugin in the default conflist: bridge, ptp (a route "+
-			"per pod), or auto, which is -keep-plugin with bridge for new nodes that have br_netfilter, else ptp")
+		f.StringVar(&c.Plugin, "plugin", c.Plugin, "`kind` of plugin in the default conflist: bridge, "+
+			"ptp (a route per pod), or auto; "+
+			"auto keeps a node's current plugin, and on a new node picks bridge if br_netfilter is loaded, otherwise ptp")
 	}
 }
 
 // contentFlags defines the flags for the rest of the conflist's content.
 func (o *options) contentFlags(f *flag.FlagSet) {
-	f.StringVar(&o.files.TemplateFile, "conflist-template", "",
+	cli.PathVar(f, &o.files.TemplateFile, "conflist-template", "",
 		"template `file` that replaces the default conflist (see package cni/install); read at startup, may be absent")
-	f.StringVar(&o.DataDir, "data-dir", o.DataDir, "`directory` of the IP leases")
+	cli.PathVar(f, &o.DataDir, "data-dir", o.DataDir, "`directory` of the IP leases")
 	f.BoolVar(&o.files.Bandwidth, "bandwidth", false, "chain cnikit-bandwidth, which applies the "+
 		"kubernetes.io/ingress-bandwidth and kubernetes.io/egress-bandwidth annotations of new pods")
 	f.BoolVar(&o.files.DisableGC, "disable-gc", false,
-		"tell runtimes not to send GC; two runtimes that share the conflist would free each other's pod IPs")
+		"tell runtimes not to send GC; "+
+			"set it if two runtimes share the conflist, because they would free each other's pod IPs")
 }
 
 func (o *options) executablesFlag(f *flag.FlagSet) {
-	f.StringVar(&o.Executables.From, "executables", o.Executables.From,
+	cli.PathVar(f, &o.Executables.From, "executables", o.Executables.From,
 		"`directory` to copy the plugins from (default: this program's directory)")
 }
 
@@ -115,8 +117,9 @@ func (o *options) firewallFlags(f *flag.FlagSet) {
 		"masquerade pod traffic to destinations outside the cluster, including nodes")
 	f.Var((*cli.Prefixes)(&c.KeepSource), "keep-source",
 		"do not masquerade traffic to these comma-separated `prefixes`")
-	f.BoolVar(&c.TranslateSources, "translate-sources", c.TranslateSources, "give the tunnel address to connections "+
-		"from nodes and routed clients to remote pods; always on with WireGuard, and by default with -flannel")
+	f.BoolVar(&c.TranslateSources, "translate-sources", c.TranslateSources, "use this node's tunnel address as the "+
+		"source (SNAT) when nodes and routed clients connect to remote pods; "+
+		"always on with WireGuard, and by default with -flannel")
 	f.BoolVar(&o.sourceFilter, "source-filter", o.sourceFilter, "accept tunnel packets only from other nodes")
 	f.StringVar(&o.tracking, "track-tunnel", o.tracking,
 		"`when` conntrack sees tunnel packets: always, never, or auto (while the host's firewall or NAT needs it)")
@@ -125,18 +128,18 @@ func (o *options) firewallFlags(f *flag.FlagSet) {
 }
 
 func (o *options) monitoringFlags(f *flag.FlagSet) {
-	f.StringVar(&o.StatusFile, "status-file", o.StatusFile,
+	cli.PathVar(f, &o.StatusFile, "status-file", o.StatusFile,
 		"`file` under /run that reports the node's readiness; empty: none")
 	f.StringVar(&o.httpAddress, "http", defaultHTTP,
 		"`address` and port for /healthz, /readyz, /readyz/strict and /metrics, unauthenticated; empty: none")
 	f.Var((*cli.Interval)(&o.probeEvery), "probe-interval",
 		"`duration` between pings to a sample of the other nodes; needs CAP_NET_RAW (default: never)")
 	f.Var((*cli.Number)(&o.probePeers), "probe-peers",
-		"`number` of nodes per sample; as many unreachable nodes are retried")
+		"`number` of nodes to ping each time; up to the same number of unreachable nodes are also retried")
 }
 
 func (o *options) socketFlag(f *flag.FlagSet) {
-	f.StringVar(&o.socket, "socket", "",
+	cli.PathVar(f, &o.socket, "socket", "",
 		"`path` of the Unix socket for other commands and pprof; empty: none (default: -status-file plus .sock)")
 }
 

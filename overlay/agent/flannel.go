@@ -29,8 +29,8 @@ func (o *options) flannelFlag(f *flag.FlagSet) {
 }
 
 func (o *options) handBackFlag(f *flag.FlagSet) {
-	f.Var(&o.flannel, "flannel", "the `step` beside hands running pods and their bridge back to flannel; plugins and "+
-		"host ports stay while our pods run")
+	f.Var(&o.flannel, "flannel", "migration `step` to roll back to: "+
+		"beside hands running pods and their bridge back to flannel; the plugins and host ports are kept while our pods run")
 }
 
 func (o *options) flannelConfig() flannel.Config {

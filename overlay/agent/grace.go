@@ -60,7 +60,7 @@ func (a *agent) monitorGrace(ctx context.Context, n *Node, endGrace chan struct{
 		sample := m.sample(t.Peers)
 		cutOff := m.cutOff(ctx, m.visit(ctx, sample))
 		if len(cutOff) > 0 && m.noneLags(ctx, t.Peers) {
-			a.log.Info("the other nodes already receive with this port and VNI, so -tunnel-grace ends")
+			a.log.Info("the other nodes already accept this port and VNI, so -tunnel-grace ends")
 			wait.Notify(endGrace)
 			cutOff = nil
 		}
@@ -127,7 +127,7 @@ func (m *graceMonitor) stalled(sample, cutOff []overlay.Peer) error {
 	mismatch := func(nodes string, theirs, ours overlay.Parameters) error {
 		return reconcile.Finding{
 			Code: codes.TunnelChangeStalled, Subject: m.current.String(), Fix: "finish the rollout, or its rollback",
-			Message: fmt.Sprintf("%s receive only with %v, but this node sends with %v", nodes, theirs, ours),
+			Message: fmt.Sprintf("%s accept tunnel packets only with %v, but this node sends with %v", nodes, theirs, ours),
 		}
 	}
 

@@ -13,6 +13,7 @@ import (
 	"sync"
 	"time"
 
+	"github.com/cnikit/cnikit/internal/advice"
 	"github.com/cnikit/cnikit/internal/codes"
 	"github.com/cnikit/cnikit/internal/wait"
 	"github.com/cnikit/cnikit/ipam"
@@ -63,17 +64,17 @@ func (a *agent) ownMetrics() []Metric {
 			func() float64 { return float64(len(a.lastReport().Warnings)) }),
 		{
 			Name: "cnikit_agent_findings", Labels: []string{"code"}, Read: a.readFindings,
-			Help: "The faults of cnikit_agent_warnings, by code.",
+			Help: "The faults counted in cnikit_agent_warnings, by finding code.",
 		},
 		{
 			Name: "cnikit_agent_findings_by_level", Labels: []string{"level", "code"}, Read: a.readFindingsByLevel,
 			Help: "All findings of the status, including blockers and notes.",
 		},
-		gauge("cnikit_agent_pod_mtu_bytes", "MTU of pods; 0 while it is unknown.",
+		gauge("cnikit_agent_pod_mtu_bytes", "Pod MTU; 0 while it is unknown.",
 			func() float64 { return float64(a.lastReport().MTU) }),
 		{
 			Name: "cnikit_agent_pod_addresses", Labels: []string{"family", "state"}, Read: a.readAddresses,
-			Help: "Addresses for the pods of this node, by family and state: used or free.",
+			Help: "Pod IPs of this node, by family and state: used or free.",
 		},
 	}
 }
@@ -271,7 +272,7 @@ func (a *agent) startFirewall(*Node) (Hooks, error) {
 				}
 			},
 		},
-		gauge("cnikit_filter_tunnel_tracked", "Whether connection tracking sees packets of the tunnel.",
+		gauge("cnikit_filter_tunnel_tracked", "Whether conntrack tracks tunnel packets.",
 			func() float64 { return oneIf(a.backend.Tracked() != "") }),
 	}}, nil
 }
@@ -303,7 +304,8 @@ func (a *agent) firewallFindings() (found reconcile.Findings, err error) {
 			Level: reconcile.Note, Code: codes.FirewallOpened, Subject: chain,
 			Message: "-accept-forward overrides the drop policy of " + chain +
 				", so other hosts can reach pods, host ports and NodePorts unless a rule in that chain drops them",
-			Fix: "if they should be closed and you have no such rule yet, see docs/run/prepare-hosts.md",
+			Fix: "if they should be closed and you have no such rule yet, " +
+				"see " + advice.RepoURL + "docs/run/prepare-hosts.md#forward-with-the-policy-drop",
 		})
 	}
 	return found, err
@@ -316,9 +318,9 @@ func unknownSources(drops filter.Drops) reconcile.Findings {
 	}
 	return reconcile.Findings{{
 		Code: codes.UnknownTunnelSource, Subject: "source filter",
-		Message: "the source filter drops packets of the tunnel from addresses that do not belong to nodes: " +
+		Message: "the source filter drops tunnel packets from addresses that do not belong to nodes: " +
 			someOf(drops.Sources),
-		Fix: "if a router translates the address of a node, make the result its public address, " +
+		Fix: "if a node is behind NAT, set its public address to the translated address, " +
 			"or run the agent with -source-filter=false",
 	}}
 }
@@ -330,10 +332,11 @@ func untranslatedClients(drops filter.Drops) reconcile.Findings {
 	}
 	return reconcile.Findings{{
 		Code: codes.UntranslatedClient, Subject: "routed clients",
-		Message: "routed clients may not reach the pods of other nodes, because the policies are not listed yet, or an " +
-			"ingress rule allows this node's tunnel address but not these clients: " + someOf(drops.Untranslated),
-		Fix: "route each Pod CIDR to its own node, or let each ingress ipBlock that contains the tunnel address " +
-			"contain the clients, too",
+		Message: "clients that route through this node may not reach pods on other nodes, " +
+			"because the policies are not loaded yet, " +
+			"or because an ingress rule allows this node's tunnel address but not these clients: " + someOf(drops.Untranslated),
+		Fix: "route each Pod CIDR to its own node, " +
+			"or add the clients to each ingress ipBlock that contains the tunnel address",
 	}}
 }
 

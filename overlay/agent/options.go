@@ -116,7 +116,7 @@ func (o *options) configure(ctx context.Context, f *cli.Flags, checks ...func() 
 	}
 	if o.Backend == nil {
 		return cmp.Or(ignored,
-			errors.New("the agent does not have a backend; set Config.Backend, or let the Configure of a feature set it"))
+			errors.New("the agent has no backend; set Config.Backend, either directly or in a feature's Configure"))
 	}
 
 	if !o.given("cache-file") {
@@ -282,8 +282,8 @@ func (o *options) validateRun() error {
 
 func (o *options) validateSource() error {
 	if o.Node == "" {
-		return cli.Invalid("-node", o.Node, "is empty", "give this node's name among the nodes, "+
-			`or set the environment variable NODE_NAME; see "`+o.Program+` help run"`)
+		return cli.Invalid("-node", o.Node, "is empty",
+			`set it to this node's name, or set the environment variable NODE_NAME; see "`+o.Program+` help run"`)
 	}
 	return cli.Absolute("-topology", o.topology)
 }
@@ -291,13 +291,13 @@ func (o *options) validateSource() error {
 func (o *options) validateTimes() error {
 	switch {
 	case o.engine.Resync == 0:
-		return cli.Invalid("-resync", "0s", "is not an interval", "use one such as 1m, or a negative one for never")
+		return cli.Invalid("-resync", "0s", "must not be zero", "use one such as 1m, or a negative one for never")
 	case o.engine.HoldFor <= 0:
 		return cli.Invalid("-hold-deletes", o.engine.HoldFor.String(), "is not positive", "use one such as 10s")
 	case o.lockTimeout < 0:
 		return cli.Invalid("-lock-timeout", o.lockTimeout.String(), "is negative", "use one such as 10s")
 	case o.cache.Grace < 0:
-		return cli.Invalid("-tunnel-grace", o.cache.Grace.String(), "is negative", "use the duration of a roll-out, or 0")
+		return cli.Invalid("-tunnel-grace", o.cache.Grace.String(), "is negative", "use the duration of a rollout, or 0")
 	case o.cache.MaxAge < 0:
 		return cli.Invalid("-cache-max-age", o.cache.MaxAge.String(), "is negative", "use one such as 24h, or 0 for any age")
 	}
@@ -310,10 +310,11 @@ func (o *options) validateStatus() error {
 	case file == "":
 		return nil
 	case path.Clean(file) != file || !strings.HasPrefix(file, "/run/"):
-		return cli.Invalid("-status-file", file, "is not a plain path of a file under /run, which a reboot empties",
+		return cli.Invalid("-status-file", file,
+			"must be a clean path to a file under /run, so that a reboot removes the file",
 			"use one such as /run/"+o.Network+"/status.json")
 	case !host.IsPlain(filepath.Base(file)):
-		return cli.Invalid("-status-file", file, "is hidden", "end it in a name that does not begin with a dot")
+		return cli.Invalid("-status-file", file, "is a hidden file", "use a file name that does not begin with a dot")
 	}
 	return nil
 }
@@ -323,7 +324,7 @@ func (o *options) validateExecutables() error {
 	case e.Dir != "":
 		return cmp.Or(cli.Absolute("-bin-dir", e.Dir), cli.Absolute("-executables", e.From))
 	case o.given("executables"):
-		return errors.New("-executables: there is nowhere to put them; give -bin-dir as well, or leave it out")
+		return errors.New("-executables: needs -bin-dir; set that too, or omit -executables")
 	}
 	return nil
 }
@@ -342,7 +343,7 @@ func (o *options) validateCache() error {
 	case o.cache.Path == "":
 		return nil
 	case slices.ContainsFunc(others, same):
-		return cli.Invalid("-cache-file", o.cache.Path, "is the file of another flag", "name a file of its own")
+		return cli.Invalid("-cache-file", o.cache.Path, "is already used by another flag", "choose a different file")
 	}
 	return cli.Absolute("-cache-file", o.cache.Path)
 }
@@ -365,8 +366,8 @@ func (o *options) validateMonitoring() error {
 	case o.probePeers < 1 || o.probePeers > probe.MostPeers:
 		return cli.Invalid("-probe-peers", o.probePeers, "is out of range", fmt.Sprintf("use 1 to %d", probe.MostPeers))
 	case o.probeEvery != 0 && !desc.TunnelAddresses:
-		return fmt.Errorf("-probe-interval: the backend %s does not give nodes addresses on the path of pods; "+
-			"leave the flag out", o.Backend.Name())
+		return fmt.Errorf("-probe-interval: the backend %s gives nodes no IPs in the pod network to ping; omit the flag",
+			o.Backend.Name())
 	}
 	return cli.Period("-probe-interval", o.probeEvery)
 }

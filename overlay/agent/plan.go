@@ -68,7 +68,7 @@ func (a *agent) plan(ctx context.Context) (reconcile.Plan, error) {
 			continue
 		}
 		if err := h.Plan(loading); err != nil {
-			a.sourceErrors = append(a.sourceErrors, fmt.Errorf("%s is not planned: %w", h.node.name, err))
+			a.sourceErrors = append(a.sourceErrors, fmt.Errorf("cannot preview the changes to %s: %w", h.node.name, err))
 		}
 	}
 

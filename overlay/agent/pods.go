@@ -36,7 +36,7 @@ func (o *options) choosePlugin() {
 
 	switch present := o.presentPlugin(); {
 	case present != "" && present != c.Plugin:
-		c.Plugin, o.pluginReason = present, "it has used it before"
+		c.Plugin, o.pluginReason = present, "the node was already using it"
 	case present == "" && auto && o.flannel == "" && !host.HasBridgeNetfilter():
 		c.Plugin, o.pluginReason = "ptp", "a bridge needs the module br_netfilter, which is not loaded"
 	}
@@ -95,7 +95,7 @@ func (o *options) missingNoticesHint() string {
 		return ""
 	}
 	return "; without the chained plugin " + conflist.NoticesType +
-		", it cannot tie their addresses to them for NetworkPolicies either"
+		", it also cannot stop them from spoofing IPs to bypass NetworkPolicies"
 }
 
 // pluginFindings names the running pods that the agent cannot protect, or that do not fit the present plugin.
@@ -109,7 +109,7 @@ func (a *agent) pluginFindings(links []netif.Link) reconcile.Findings {
 		if owner, ours := host.Owner(a.opts.Network, link); ours && owner.Plugin == conflist.PTPType && first.Bridge != "" {
 			return reconcile.Findings{{
 				Code: codes.MixedPlugins, Subject: link.Name,
-				Message: fmt.Sprintf("pods of cnikit-ptp, such as the pod at %s, do not reach the pods on %s",
+				Message: fmt.Sprintf("pods of cnikit-ptp, such as the pod at %s, cannot reach the pods on %s",
 					link.Name, first.Bridge),
 				Fix: "recreate the pods of cnikit-ptp, including those of DaemonSets",
 			}}
@@ -122,9 +122,9 @@ func (a *agent) pluginFindings(links []netif.Link) reconcile.Findings {
 	if link := host.UnmarkedPod(links, self.PodCIDRs); link != "" {
 		return reconcile.Findings{{
 			Code: codes.UnmarkedLinks, Subject: first.Type,
-			Message: fmt.Sprintf("the plugin %s does not mark the links of its pods, so the agent cannot change their MTU%s",
+			Message: fmt.Sprintf("the plugin %s sets no owner alias on its pods' links, so the agent cannot change their MTU%s",
 				first.Type, a.opts.missingNoticesHint()),
-			Fix: "use a plugin that marks them, such as cnikit-ptp",
+			Fix: "use a plugin that sets the alias, such as cnikit-ptp",
 		}}
 	}
 	return nil

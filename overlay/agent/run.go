@@ -131,7 +131,7 @@ func newAgent(ctx context.Context, o *options, dry bool) (*agent, error) {
 			Policy:     o.underlay.Policy(o.underlay.Within),
 			OnChange:   func(c overlay.Change) { a.onChange(ctx, c) },
 			OnProblems: a.onProblems,
-			OnError:    func(err error) { a.log.Error("topology refused", "error", err) },
+			OnError:    func(err error) { a.log.Error("the backend rejected the topology", "error", err) },
 		},
 		Engine: engine, Cache: cache,
 	})
@@ -200,9 +200,9 @@ func (o *options) explainFilter(err error) error {
 
 	open.Fix = "set Port to its UDP port"
 	if _, described := overlay.Describe(o.Backend); described {
-		open.Fix = "name its UDP port or IP protocol in Description.Packets"
+		open.Fix = "set its UDP port or IP protocol in Description.Packets"
 	}
-	open.Fix += ", or give -source-filter=false to leave the tunnel open to all hosts and pods"
+	open.Fix += ", or set -source-filter=false to leave the tunnel open to all hosts and pods"
 	return fmt.Errorf("configure filter: %w", open)
 }
 
@@ -440,7 +440,7 @@ func logRound(log *slog.Logger, r reconcile.Round) {
 		log.Info("round", "number", r.Number, "took", r.Took, "applied", r.Applied, "deleted", r.Deleted, "held", r.Held)
 	}
 	if len(r.Repaired) > 0 {
-		log.Info("changes of another program are repaired", "targets", strings.Join(r.Repaired, ", "))
+		log.Info("repaired changes made by another program", "targets", strings.Join(r.Repaired, ", "))
 	}
 }
 
@@ -463,13 +463,13 @@ func (a *agent) onProblems(problems []overlay.Problem) {
 
 	for _, p := range fresh[:min(len(fresh), maxLoggedProblems)] {
 		if p.Kind == overlay.Stale { // the source may just be slow; it warns of its errors
-			a.log.Info("the stored topology is in use", "reason", p.Message)
+			a.log.Info("using the cached node list", "reason", p.Message)
 			continue
 		}
-		a.log.Warn("node cannot be used as it is", "node", p.Node, "kind", p.Kind, "reason", p.Message)
+		a.log.Warn("node has a problem", "node", p.Node, "kind", p.Kind, "reason", p.Message)
 	}
 	if rest := len(fresh) - maxLoggedProblems; rest > 0 {
-		a.log.Warn("more nodes cannot be used as they are, see the status file", "problems", rest)
+		a.log.Warn("more nodes have problems; see the status file", "problems", rest)
 	}
 
 	a.updateStatus()

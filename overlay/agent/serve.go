@@ -63,8 +63,9 @@ func (a *agent) serveHTTP(ctx context.Context) error {
 func (o *options) busyPort() reconcile.Finding {
 	return reconcile.Finding{
 		Code: codes.HTTPPortBusy, Subject: o.httpAddress,
-		Message: "-http=" + o.httpAddress + ": another program has the port, and gets the probes and scrapes of this agent",
-		Fix:     "use another port in the flag and in the probes",
+		Message: "-http=" + o.httpAddress + ": another program is using the port, " +
+			"so it receives this agent's probes and scrapes",
+		Fix: "use another port in the flag and in the probes",
 	}
 }
 
@@ -132,7 +133,7 @@ func (a *agent) servePlugins(ctx context.Context) error {
 		Start: func(ctx context.Context) error {
 			defer restored()
 			if err := notices.Restore(ctx, lostLink); err != nil {
-				a.log.Warn("some records of pods are not restored", "error", err)
+				a.log.Warn("cannot restore the records of some pods", "error", err)
 			}
 			return nil
 		},
@@ -140,7 +141,7 @@ func (a *agent) servePlugins(ctx context.Context) error {
 
 	if idle { // new pods do not need the socket
 		if err := s.Run(ctx); err != nil {
-			a.log.Warn("pods that were attached with -serve are no longer served", "error", err)
+			a.log.Warn("cannot serve plugin requests for pods that were attached with -serve", "error", err)
 		}
 		return nil
 	}
@@ -247,13 +248,13 @@ func (a *agent) skippedHooks() (found reconcile.Findings) {
 		case h.PodCheck != nil:
 			message = "its hook PodCheck is never called"
 		case h.PodAdded != nil && !call(h.Optional):
-			message = "pods that the gate lets pass start without its hook PodAdded while the agent is down or slow"
+			message = "pods that need not wait for the agent start without its PodAdded hook while the agent is down or slow"
 		}
 
 		if message != "" {
 			found = append(found, reconcile.Finding{
 				Code: codes.PodHooksSkipped, Subject: h.node.name, Message: h.node.name + ": " + message,
-				Fix: "give -serve=notices, or set Config.Serve.Notices in the program",
+				Fix: "set -serve=notices, or set Config.Serve.Notices in the program",
 			})
 		}
 	}

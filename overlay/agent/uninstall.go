@@ -38,14 +38,15 @@ status file, host ports of pods that ended without a DEL, the stored topology, a
 It prints each file and interface except the key, and is safe to repeat. Our loopback plugin
 stays if the node has another network.
 
-It recognizes our conflist by the -network name, tunnel and bridge by their alias, and plugins
-by their record; modified plugins stay. It assumes that -status-file and -cache-file are ours.
+It recognizes our conflist by the -network name, the tunnel and the bridge by their aliases, and
+the plugins by the record of their installation; plugins that were modified since are kept. It
+assumes that -status-file and -cache-file are ours.
 
 Nothing is removed while the network's agent runs or pods are attached, because the runtime
 needs the conflist and plugins to delete them. If a pod appears meanwhile, the conflist is
-restored. A conflist or bridge of another program also blocks removal, unless an empty flag
-skips it. After any other error, the independent steps still run; the plugins go only when
-everything else is gone.`,
+restored. A conflist or bridge of another program also blocks removal, unless you skip it with
+an empty -conflist or -bridge. After any other error, the independent steps still run; the
+plugins are removed only when everything else is gone.`,
 		Flags: o.uninstallFlags,
 		Run: func(ctx context.Context, f *cli.Flags) error {
 			if err := o.configure(ctx, f, o.validateUninstall, host.CheckPrivileges); err != nil {
@@ -59,10 +60,10 @@ everything else is gone.`,
 func (o *options) uninstallFlags(f *cli.Flags) {
 	f.Group(ownTitle, o.nameFlags, o.cacheFlag, o.socketFlag, o.handBackFlag, func(f *flag.FlagSet) {
 		e := &o.Executables
-		f.StringVar(&e.Dir, "bin-dir", cmp.Or(e.Dir, host.DefaultBinDir),
+		cli.PathVar(f, &e.Dir, "bin-dir", cmp.Or(e.Dir, host.DefaultBinDir),
 			"`directory` with the installed plugins; empty: leave them there")
-		f.StringVar(&o.StatusFile, "status-file", o.StatusFile, "the agent's status `file`; empty: none")
-		f.StringVar(&o.DataDir, "data-dir", o.DataDir, "`directory` of the IP leases, which stay")
+		cli.PathVar(f, &o.StatusFile, "status-file", o.StatusFile, "the agent's status `file`; empty: none")
+		cli.PathVar(f, &o.DataDir, "data-dir", o.DataDir, "`directory` of the IP leases, which are not removed")
 		f.Lookup("bridge").Usage += "; empty: leave it, if another plugin created it"
 		f.Lookup("conflist").Usage += "; empty: leave it"
 	})
@@ -164,7 +165,7 @@ func (r removal) remove(ctx context.Context) error {
 	case r.Executables.Dir == "":
 		return err
 	case err != nil:
-		return fmt.Errorf("%w\nthe plugins in %s stay until the rest is gone", err, r.Executables.Dir)
+		return fmt.Errorf("%w\nthe plugins in %s are kept until everything else is removed", err, r.Executables.Dir)
 	}
 	return r.files.RemoveExecutables(ctx)
 }
@@ -287,7 +288,7 @@ func (r removal) latePods(ctx context.Context) error {
 		return err
 	}
 	if err := r.podsLeft(links); err != nil {
-		return fmt.Errorf("pods came meanwhile, so the conflist stays: %w", err)
+		return fmt.Errorf("pods were attached during the uninstall, so the conflist is kept: %w", err)
 	}
 	return nil
 }
@@ -322,7 +323,7 @@ func (r removal) podsLeft(links []netif.Link) error {
 	}
 
 	const few = 3
-	return fmt.Errorf("%d interfaces of pods of network %q are attached, such as %s; delete the pods and try again",
+	return fmt.Errorf("%d pod interfaces of network %q are still attached, such as %s; delete the pods and try again",
 		len(left), r.Network, strings.Join(left[:min(len(left), few)], ", "))
 }
 
@@ -331,10 +332,10 @@ func (r removal) foreignBridge(links []netif.Link) error {
 	switch link, exists := host.Named(links, r.Conflist.Bridge); {
 	case !exists:
 	case link.Kind != "bridge":
-		return fmt.Errorf("%s is a %s, not a bridge; -bridge= leaves it alone", link.Name, link.Kind)
+		return fmt.Errorf(`%s is a %s, not a bridge; set -bridge="" to skip it`, link.Name, link.Kind)
 	case !strings.HasPrefix(link.Alias, bridge.Mark):
-		return fmt.Errorf("the bridge %s was made by something else; "+
-			"-bridge= leaves it alone, and ip link delete %s removes it", link.Name, link.Name)
+		return fmt.Errorf(`the bridge %s was created by another program; set -bridge="" to skip it, or run ip link delete %s`,
+			link.Name, link.Name)
 	}
 	return nil
 }
@@ -345,7 +346,7 @@ func (r removal) foreignConflist() error {
 		return nil
 	}
 	if err := r.files.Foreign(); err != nil {
-		return fmt.Errorf("%w; -conflist= leaves it alone, and -network names another network", err)
+		return fmt.Errorf(`%w; set -conflist="" to skip it, or set -network to uninstall another network`, err)
 	}
 	return nil
 }

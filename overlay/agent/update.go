@@ -203,7 +203,7 @@ func (a *agent) podMTU() (int, reconcile.Findings) {
 			if obstacles := a.obstacles(); obstacles != nil {
 				return 0, obstacles
 			}
-			return 0, text.Lines(codes.PodMTU, "", "the backend "+a.backend.Name()+" has not determined the MTU of pods")
+			return 0, text.Lines(codes.PodMTU, "", "the backend "+a.backend.Name()+" has not determined the pod MTU")
 		}
 	case self != nil:
 		link := host.LinkWith(self.Underlay)
@@ -211,7 +211,7 @@ func (a *agent) podMTU() (int, reconcile.Findings) {
 			return 0, reconcile.Findings{{
 				Code: codes.NodeAddressMissing, Subject: self.Underlay.String(),
 				Message: fmt.Sprintf("this host does not have the node's address %v", self.Underlay),
-				Fix:     "add it to an interface, or correct the node",
+				Fix:     "add it to an interface, or correct the node's address",
 			}}
 		}
 
@@ -236,9 +236,9 @@ func (a *agent) checkIPv6MTU(podCIDRs []netip.Prefix, mtu int) reconcile.Finding
 	overhead := a.backend.Overhead()
 	return reconcile.Findings{{
 		Code: codes.PodMTU,
-		Message: fmt.Sprintf("the underlay's MTU of %d less %d for the tunnel is %d, and pods with IPv6 need %d",
+		Message: fmt.Sprintf("the underlay's MTU of %d minus %d for the tunnel is %d, but pods with IPv6 need %d",
 			mtu+overhead, overhead, mtu, minIPv6MTU),
-		Fix: fmt.Sprintf("raise it to %d or more, or give the nodes Pod CIDRs of IPv4 alone", minIPv6MTU+overhead),
+		Fix: fmt.Sprintf("raise it to %d or more, or give the nodes only IPv4 Pod CIDRs", minIPv6MTU+overhead),
 	}}
 }
 

@@ -101,8 +101,8 @@ func parseEntries(list json.RawMessage, last []overlay.Node) (nodes []overlay.No
 	}
 
 	if skipped > 0 {
-		err := fmt.Errorf("is too short for a node, as are %d earlier entries and %d later ones, which are left out too; "+
-			"give each node name, uid, podCIDRs and addresses", maxStubs, skipped-1)
+		err := fmt.Errorf("is too short to describe a node, as are %d earlier and %d later entries, "+
+			"which are also ignored; give each node a name, uid, podCIDRs and addresses", maxStubs, skipped-1)
 		bad = slices.Insert(bad, 0, &EntryError{Index: firstSkipped, Err: err}) // logs and status show only the first few
 	}
 	return nodes, bad
@@ -158,7 +158,7 @@ func extractNodes(data []byte) (json.RawMessage, error) {
 }
 
 // fixIncomplete is the advice for an incomplete file.
-const fixIncomplete = "replace the file as a whole, by rename"
+const fixIncomplete = "replace the file atomically, by renaming a new file over it"
 
 func checkVersion(raw json.RawMessage) error {
 	var v int

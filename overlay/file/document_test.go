@@ -58,15 +58,17 @@ func TestDocument(t *testing.T) {
 		"nodes of another type":          {`{"version":1,"nodes":{}}`, "nodes: want a list of objects, not an object"},
 		"something behind the document": {
 			`{"version":1,"nodes":[]}{}`,
-			"line 1, column 25: invalid character '{' after top-level value; replace the file as a whole, by rename",
+			"line 1, column 25: invalid character '{' after top-level value; " +
+				"replace the file atomically, by renaming a new file over it",
 		},
-		"a key in another case":              {`{"version":1,"Nodes":[]}`, `key "Nodes" is not known; spell it nodes`},
-		"another document":                   {`[]`, `want an object with "version" and "nodes", not a list`},
-		"another document that is null":      {`null`, `want an object with "version" and "nodes", not null`},
-		"an empty file is reported as empty": {``, "the text is empty; replace the file as a whole, by rename"},
-		"white space alone is empty":         {" \n\n", "the text is empty"},
+		"a key in another case":         {`{"version":1,"Nodes":[]}`, `key "Nodes" is not known; spell it nodes`},
+		"another document":              {`[]`, `want an object with "version" and "nodes", not a list`},
+		"another document that is null": {`null`, `want an object with "version" and "nodes", not null`},
+		"an empty file is reported as empty": {``,
+			"the text is empty; replace the file atomically, by renaming a new file over it"},
+		"white space alone is empty": {" \n\n", "the text is empty"},
 		"truncated": {"{\n  \"version\": 1,\n  \"nodes\": [\n    {\"name\"\n",
-			"line 4, column 12: unexpected end of JSON input; replace the file as a whole, by rename"},
+			"line 4, column 12: unexpected end of JSON input; replace the file atomically, by renaming a new file over it"},
 		"a key given twice": {
 			`{"version":1,"nodes":[],"nodes":[{}]}`, `key "nodes" is given twice; keep one of the two`,
 		},
@@ -126,18 +128,18 @@ func TestDocument(t *testing.T) {
 		require.Equal(t, []overlay.Node{{Name: "name", UID: "name"}}, nodes, "values are not keys")
 		require.Len(t, bad, 1)
 		require.EqualError(t, bad[0],
-			`node "a" (entry 1): key "podCIDRs" is given twice; keep one of the two; the node is left out`)
+			`node "a" (entry 1): key "podCIDRs" is given twice; keep one of the two; the node is ignored`)
 	})
 	t.Run("a huge value is named in a line, and costs one node", func(t *testing.T) {
 		long := strings.Repeat("9", 1<<16)
 		for entry, want := range map[string]string{
 			`{"name":"a","uid":"` + long +
-				`"}`: `node "a" (entry 1): uid: has 65538 bytes; write up to 1024; the node is left out`,
-			`{"name":"` + long + `"}`: `entry 1: name: has 65538 bytes; write up to 1024; the node is left out`,
+				`"}`: `node "a" (entry 1): uid: has 65538 bytes; use at most 1024; the node is ignored`,
+			`{"name":"` + long + `"}`: `entry 1: name: has 65538 bytes; use at most 1024; the node is ignored`,
 			`{"name":"a","podCIDRs":["","` + long +
-				`"]}`: `node "a" (entry 1): podCIDRs[1]: has 65538 bytes; write up to 1024; the node is left out`,
+				`"]}`: `node "a" (entry 1): podCIDRs[1]: has 65538 bytes; use at most 1024; the node is ignored`,
 			`{"name":"a","created":` + long +
-				`}`: `such as 2025-03-01T12:00:00Z, not a number; the node is left out`,
+				`}`: `such as 2025-03-01T12:00:00Z, not a number; the node is ignored`,
 			`{"name":"a","` + long + `":1}`:                       `…" is not known; use name`,
 			`{"` + long + `":1,"` + long + `":1}`:                 `…" is given twice; keep one of the two`,
 			`{"name":"a"` + strings.Repeat(`,"x":1`, 1<<10) + `}`: ` and 1019 more; use name`,

@@ -29,12 +29,12 @@ func (e *EntryError) Error() string {
 		where = fmt.Sprintf("entry %d", e.Index+1)
 	}
 
-	fate := "the node is left out"
+	fate := "the node is ignored"
 	switch {
 	case e.Used:
 		fate = "the other keys of the node are used"
 	case e.kept:
-		fate = "the node stays as it was last read"
+		fate = "the node keeps its previous values"
 	}
 	return fmt.Sprintf("%s: %v; %s", where, e.Err, fate)
 }
@@ -143,7 +143,7 @@ func parseText(raw json.RawMessage) (s string, err error) {
 		return "", fmt.Errorf(": want a string, not %s", kind)
 	}
 	if len(raw) > maxText {
-		return "", fmt.Errorf(": has %d bytes; write up to %d", len(raw), maxText)
+		return "", fmt.Errorf(": has %d bytes; use at most %d", len(raw), maxText)
 	}
 	s, _ = ordered.Unquote(raw)
 	return s, nil

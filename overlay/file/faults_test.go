@@ -96,6 +96,6 @@ func TestANodeKeepsItsStateBehindManyStubs(t *testing.T) {
 	r.load(t, strings.Repeat(`{},`, maxStubs+5)+`{"name":"own"}`)
 	after, _ := r.tracker.Summary()
 	require.Equal(t, before.Self, after.Self)
-	require.Contains(t, after.String(), "holds until the source has one again")
-	require.ErrorContains(t, r.bad, "entry 10001: is too short for a node, as are 10000 earlier entries and 4 later ones")
+	require.Contains(t, after.String(), "last known")
+	require.Regexp(t, "entry 10001: .* 10000 earlier and 4 later", r.bad)
 }

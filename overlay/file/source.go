@@ -177,7 +177,7 @@ const maxTopology = 64 << 20
 // readFile refuses a pipe, which could be read only once.
 func readFile(path string) ([]byte, error) {
 	if info, err := os.Stat(path); err == nil && !info.Mode().IsRegular() {
-		return nil, fmt.Errorf("%s is not a regular file; replace it by one", path)
+		return nil, fmt.Errorf("%s is not a regular file; replace it with one", path)
 	}
 	return document.ReadFile(path, maxTopology)
 }
@@ -214,7 +214,7 @@ func (r *run) describeFallback() string {
 	if r.content == nil {
 		return "no nodes are known, because no earlier read succeeded"
 	}
-	return "the nodes read before stay"
+	return "the last known nodes stay in use"
 }
 
 // byName returns the first node of each name; it omits nodes without a name.
@@ -250,14 +250,14 @@ func (r *run) report(err error) {
 	r.reported = text
 
 	if err == nil {
-		r.opts.Log.Info("topology is good again", "path", r.path)
+		r.opts.Log.Info("the topology file is valid again", "path", r.path)
 		if r.opts.OnGood != nil {
 			r.opts.OnGood()
 		}
 		return
 	}
 
-	r.opts.Log.Warn("topology cannot be used as it is", "path", r.path, "error", firstLines(text))
+	r.opts.Log.Warn("the topology file has errors", "path", r.path, "error", firstLines(text))
 	if r.opts.OnError != nil {
 		r.opts.OnError(err)
 	}

@@ -28,7 +28,7 @@ func TestPipeInPlaceOfTheFile(t *testing.T) {
 	path := filepath.Join(t.TempDir(), "topology.json")
 	require.NoError(t, syscall.Mkfifo(path, 0o600))
 	w := follow(t, path)
-	w.requireError("is not a regular file; replace it by one; no nodes are known")
+	w.requireError("is not a regular file; replace it with one; no nodes are known")
 	require.NoError(t, Write(path, nodes("a")))
 	w.requireNames("a")
 }

@@ -118,8 +118,9 @@ func TestSource(t *testing.T) {
 		w.requireError("the text is empty")
 		_, err = f.Write(data[:20])
 		require.NoError(t, err)
-		w.requireError("line 3, column 2: unexpected end of JSON input; replace the file as a whole, by rename; " +
-			"the nodes read before stay")
+		w.requireError("line 3, column 2: unexpected end of JSON input; " +
+			"replace the file atomically, by renaming a new file over it; " +
+			"the last known nodes stay in use")
 		_, err = f.Write(data[20:])
 		require.NoError(t, err)
 		require.NoError(t, f.Close())
@@ -135,11 +136,11 @@ func TestSource(t *testing.T) {
 	t.Run("too large, or a directory/changes nothing, until it is good again", func(t *testing.T) {
 		w := start(t, "a")
 		require.NoError(t, os.Truncate(w.path, maxTopology+1))
-		w.requireError("is larger than 64 MiB, the limit for such a file; the nodes read before stay")
+		w.requireError("is larger than 64 MiB, the limit for such a file; the last known nodes stay in use")
 		require.NoError(t, os.Remove(w.path))
 		w.requireError("no such file")
 		require.NoError(t, os.Mkdir(w.path, 0o755))
-		w.requireError("is not a regular file; replace it by one; the nodes read before stay")
+		w.requireError("is not a regular file; replace it with one; the last known nodes stay in use")
 		require.NoError(t, os.Remove(w.path))
 		w.requireError("no such file")
 		require.NoError(t, Write(w.path, nodes("b")))
@@ -187,7 +188,7 @@ func TestSource(t *testing.T) {
 		good, err := os.ReadFile(w.path)
 		require.NoError(t, err)
 		require.NoError(t, replace(w.path, []byte(`{}`)))
-		w.requireError(`"version" is missing; write 1; the nodes read before stay`)
+		w.requireError(`"version" is missing; write 1; the last known nodes stay in use`)
 		require.NoError(t, replace(w.path, good))
 		receive(t, w.good)
 	})
@@ -205,8 +206,8 @@ func TestSource(t *testing.T) {
 		require.Equal(t, append([]overlay.Node{{Name: "b"}, {Name: "c"}}, nodes("a")...), got)
 		err := receive(t, w.errors)
 		require.ErrorContains(t, err,
-			`node "a" (entry 1): uid: want a string, not a number; the node stays as it was last read`)
-		require.ErrorContains(t, err, `node "d" (entry 4): uid: want a string, not a number; the node is left out`)
+			`node "a" (entry 1): uid: want a string, not a number; the node keeps its previous values`)
+		require.ErrorContains(t, err, `node "d" (entry 4): uid: want a string, not a number; the node is ignored`)
 		var entry *EntryError
 		require.True(t, errors.As(err, &entry))
 		require.Equal(t, "a", entry.Node)

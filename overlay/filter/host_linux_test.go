@@ -242,7 +242,7 @@ func TestObstaclesNameEachPath(t *testing.T) {
 		"iptables -P FORWARD DROP": "policy of chain FORWARD in the nftables table ip filter: " +
 			"drops packets between the pods of this node and of other nodes.* AcceptForward$",
 		"ip6tables-legacy -A FORWARD -s fd00::/16 -d fd00::/16 -j ACCEPT; ip6tables-legacy " +
-			"-P FORWARD DROP": "ip6tables-legacy: drops packets from pods to addresses outside of the cluster; .*cluster $",
+			"-P FORWARD DROP": "ip6tables-legacy drops packets from pods to addresses outside of the cluster; .*cluster $",
 		"iptables -A FORWARD -s 10.244.0.0/16 -j ACCEPT; iptables -A FORWARD -j REJECT": "a rule of .* from pods to " +
 			"addresses outside.*cluster $",
 		"iptables -A FORWARD -m conntrack --ctstate DNAT -j DROP; nft add table inet cnikit_hostports": "drops packets " +

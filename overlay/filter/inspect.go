@@ -72,7 +72,7 @@ type Obstacle struct {
 
 // blockedBy returns the obstacle of a chain that drops some packets.
 func blockedBy(b firewall.Block, code, packets, fix, option string) Obstacle {
-	f := reconcile.Finding{Code: code, Subject: b.By, Message: b.By + ": drops packets " + packets, Fix: fix}
+	f := reconcile.Finding{Code: code, Subject: b.By, Message: b.By + " drops packets " + packets, Fix: fix}
 	return Obstacle{Message: f.Error(), Option: option, Legacy: b.Legacy, Finding: f}
 }
 
@@ -174,7 +174,7 @@ func (f *Backend) findObstacles(cache *firewall.Cache, all *paths) ([]Obstacle, 
 		if chain != "" && f.tracking == TrackNever {
 			finding := reconcile.Finding{
 				Code: codes.TunnelNeedsNAT, Subject: chain,
-				Message: reason + " of packets to other nodes, but not of the untracked packets of the tunnel",
+				Message: reason + " of packets to other nodes, but not of tunnel packets, which bypass conntrack",
 				Fix:     "exempt them from the rule",
 			}
 			found = append(found, Obstacle{Message: finding.Error(), Option: "Tracking", Finding: finding})

@@ -15,9 +15,9 @@ import (
 func portTaken(by string, port uint16) Obstacle {
 	finding := reconcile.Finding{
 		Code: codes.PortTaken, Subject: by,
-		Message: fmt.Sprintf("%s: redirects UDP port %d of this node, so the tunnel loses the packets of other nodes",
+		Message: fmt.Sprintf("%s: redirects UDP port %d of this node, so the tunnel receives no packets from other nodes",
 			by, port),
-		Fix: "give the hostPort, Service or NAT rule another port, or move the tunnel to one",
+		Fix: "give the hostPort, Service or NAT rule another port, or move the tunnel to another port",
 	}
 	return Obstacle{Message: finding.Error(), Finding: finding}
 }

@@ -141,7 +141,8 @@ func (s rules) Observe(ctx context.Context) (map[string]layout, error) {
 func (s rules) Apply(_ context.Context, _ string, want layout, have *layout) error {
 	return s.backend.open(want, func(t *table) error {
 		if filled, err := t.hasMembers(exemptGroup); !filled {
-			return cmp.Or(err, errors.New("another program has removed the addresses; the rules wait for their repair"))
+			return cmp.Or(err, errors.New(
+				"another program has emptied the nftables address sets; the rules will be written once the sets are restored"))
 		}
 
 		if want.uplinks != nil {

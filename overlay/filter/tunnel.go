@@ -51,7 +51,7 @@ func tunnelOf(b overlay.Backend, c Config) (tunnel, error) {
 	}
 
 	if !t.known() && b.Overhead() > 0 && !c.SkipSources {
-		fix := "name its UDP port or IP protocol in Description.Packets"
+		fix := "set its UDP port or IP protocol in Description.Packets"
 		if !described {
 			fix = "set Port to its UDP port"
 		}
@@ -105,7 +105,7 @@ func checkProtocol(p overlay.Packets) error {
 	case slices.Contains(essential, p.Protocol):
 		return errors.New("hosts and pods need this protocol; for a tunnel over UDP, set only Packets.Port")
 	case slices.Contains(extensions, p.Protocol):
-		return errors.New("an extension header; name the protocol that follows it")
+		return errors.New("an extension header; use the protocol that follows it")
 	case p.Protocol != 0 && p.Port != 0:
 		return fmt.Errorf("contradicts port=%d; set only one of them", p.Port)
 	}
@@ -182,6 +182,6 @@ func (f *Backend) unconfirmedGuess() reconcile.Findings {
 		Code: codes.UnprotectedTunnel, Subject: f.Name(),
 		Message: fmt.Sprintf("the filter protects VXLAN with port %d and VNI %d, but this host does not have "+
 			"such a device, so the tunnel of backend %s may be open", f.tunnel.Port, f.tunnel.VNI, f.Name()),
-		Fix: "give the backend a method Describe",
+		Fix: "implement Describe in the backend",
 	}}
 }

@@ -8,6 +8,7 @@ import (
 	"log/slog"
 	"sync"
 
+	"github.com/cnikit/cnikit/internal/advice"
 	"github.com/cnikit/cnikit/internal/codes"
 	"github.com/cnikit/cnikit/internal/names"
 	"github.com/cnikit/cnikit/internal/opaque"
@@ -67,7 +68,8 @@ func (s Status) Findings() reconcile.Findings {
 		return note(codes.FlowtablePaused, notOffloaded+s.Paused, "")
 	case s.Omitted > 0:
 		message := fmt.Sprintf("the flowtable serves %d of %d pods", s.Pods, s.Pods+s.Omitted)
-		return note(codes.FlowtableOmitsPods, message, "see docs/run/use-the-flowtable.md")
+		return note(codes.FlowtableOmitsPods, message,
+			"see "+advice.RepoURL+"docs/run/use-the-flowtable.md#which-connections")
 	}
 	return nil
 }

@@ -18,11 +18,11 @@ import (
 )
 
 // TunnelAnnotation is the Node annotation that holds the node's tunnel parameters, such as
-// "port=4789,vni=5000,mtu=1450"; each key is optional. An agent that advertises writes it, or else an operator.
+// "port=4789,vni=5000,mtu=1450"; each key is optional. It is set by an agent that advertises, or by an operator.
 const TunnelAnnotation = "cnikit.io/tunnel"
 
 // DataAnnotationPrefix is the prefix of the annotations with values for the backends, one for each key, such as
-// "data.cnikit.io/publicKey". An agent that advertises data writes them, or else an operator.
+// "data.cnikit.io/publicKey". They are set by an agent that advertises data, or by an operator.
 const DataAnnotationPrefix = "data.cnikit.io/"
 
 // An Advertisement has the values that a node publishes for the other nodes. An empty field leaves its
@@ -63,8 +63,8 @@ type writer struct {
 // Without a client configuration, each of their writes fails.
 func (s *Source) writers() []writer {
 	all := []writer{
-		{s.compare, s.writeAnnotations, "the own Node cannot be annotated", s.opts.OnAdvertiseError},
-		{s.compareCondition, s.writeCondition, "the condition of the own Node cannot be set", s.opts.OnConditionError},
+		{s.compare, s.writeAnnotations, "cannot annotate this agent's Node", s.opts.OnAdvertiseError},
+		{s.compareCondition, s.writeCondition, "cannot set the condition of this agent's Node", s.opts.OnConditionError},
 		{s.events.filled, s.writeEvent, "Events cannot be recorded", s.opts.OnEventError},
 	}
 

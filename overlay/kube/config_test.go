@@ -50,13 +50,13 @@ func TestConfig(t *testing.T) {
 	t.Run("file/missing", func(t *testing.T) {
 		_, err := Config(filepath.Join(t.TempDir(), "kubeconfig"))
 		require.ErrorIs(t, err, os.ErrNotExist)
-		require.ErrorContains(t, err, "create it, or name none")
+		require.ErrorContains(t, err, "ServiceAccount")
 	})
 	t.Run("in cluster/not in a pod", func(t *testing.T) {
 		t.Setenv("KUBERNETES_SERVICE_HOST", "")
 		_, err := Config("")
 		require.ErrorContains(t, err, "KUBERNETES_SERVICE_HOST and KUBERNETES_SERVICE_PORT are not set")
-		require.ErrorContains(t, err, "or name a kubeconfig")
+		require.ErrorContains(t, err, "a kubeconfig")
 	})
 	t.Run("in cluster/no ServiceAccount", func(t *testing.T) {
 		t.Setenv("KUBERNETES_SERVICE_HOST", "192.0.2.1")

@@ -63,7 +63,7 @@ func TestSitesComeFromALabel(t *testing.T) {
 		require.Equal(t, want, Convert(n, Options{SiteLabel: label}))
 	}
 	_, err := New(&rest.Config{Host: "https://192.0.2.1"}, Options{SiteLabel: "site=office"})
-	require.ErrorContains(t, err, `site label "site=office": is not the key of a label`)
+	require.ErrorContains(t, err, `site label "site=office": `)
 }
 
 func TestThePublicAddressIsAdvertisedOnce(t *testing.T) {

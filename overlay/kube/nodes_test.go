@@ -30,7 +30,7 @@ func TestRelist(t *testing.T) {
 
 			a.Down()
 			// After an interruption client-go may first watch or list, depending on its version and the moment.
-			r.requireError(codes.APIUnreachable, "the nodes read before stay")
+			r.requireError(codes.APIUnreachable, "last known nodes")
 			a.Delete("nodes", "a", "b")
 			again := apiNode("b", 2)
 			again.UID = "uid-new"
@@ -58,7 +58,7 @@ func TestRelist(t *testing.T) {
 		r := start(t, a.config(), Options{})
 		r.requireReplace(overlayNode("a", 1))
 		a.Down()
-		r.requireError(codes.APIUnreachable, "the nodes read before stay")
+		r.requireError(codes.APIUnreachable, "last known nodes")
 		for i := range burst + 1 {
 			a.Put(apiNode(fmt.Sprintf("n%02d", i), 10+i))
 		}
@@ -82,10 +82,10 @@ func TestRestoredAPIServer(t *testing.T) {
 		r.requireReplace(overlayNode("a", 1), overlayNode("b", 2), overlayNode("c", 3))
 		a.Intercept(func(fakeapi.Request) *fakeapi.Reply { return &fakeapi.Reply{Err: io.EOF} })
 		a.EndWatches(io.ErrUnexpectedEOF)
-		r.requireError(codes.APIUnreachable, "the nodes read before stay")
+		r.requireError(codes.APIUnreachable, "last known nodes")
 		restore()
 		a.Intercept(nil)
-		r.requireError(codes.APIRestored, `lacks Node "b" and 1 more`, "the nodes read before stay")
+		r.requireError(codes.APIRestored, `lacks Node "b" and 1 more`, "last known nodes")
 		return a, r
 	}
 	runInFakeTime(t, "Nodes that come back", func(t *testing.T) {

@@ -96,7 +96,7 @@ func (n *apiClient) patch(ctx context.Context, c change) (version uint64, _ erro
 func (n *apiClient) explainError(verb, name string, err error, role string) error {
 	fix := kubewatch.Again
 	if apierrors.IsForbidden(err) {
-		fix = "let " + role + " be bound to this user"
+		fix = "bind " + role + " to this user"
 	}
 	return fmt.Errorf("%s Node %q at %s: %w; %s", verb, name, n.server, err, fix)
 }

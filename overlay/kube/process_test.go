@@ -134,13 +134,13 @@ func TestLog(t *testing.T) {
 	require.Empty(t, string(printed), "the client prints past the log")
 	require.Contains(t, log.String(), "logger=client-go")
 	for line := range strings.Lines(log.String()) {
-		if !strings.Contains(line, "Kubernetes Nodes ") {
+		if !strings.Contains(line, "Kubernetes Nodes") {
 			require.Contains(t, line, "level=DEBUG")
 		}
 	}
 	require.Contains(t, log.String(), `level=DEBUG msg="API server warns" warning="nodes will be renamed"`)
 	require.Equal(t, 1, strings.Count(log.String(), `level=WARN msg="Kubernetes Nodes cannot be watched"`))
-	require.Equal(t, 1, strings.Count(log.String(), `level=INFO msg="Kubernetes Nodes are watched again"`))
+	require.Equal(t, 1, strings.Count(log.String(), `level=INFO msg="resumed watching Kubernetes Nodes"`))
 }
 
 func TestTLS(t *testing.T) {

@@ -173,7 +173,7 @@ func (s *Source) writeEvent(ctx context.Context, api *apiClient, m *mirror) (sen
 	switch {
 	case err == nil || apierrors.IsAlreadyExists(err):
 	case apierrors.IsInvalid(err) || apierrors.IsBadRequest(err):
-		s.opts.Log.Warn("an Event is refused and dropped", "reason", e.Reason, "error", err)
+		s.opts.Log.Warn("the API server rejected an Event; dropping it", "reason", e.Reason, "error", err)
 	default:
 		return true, api.explainError("record an Event of", e.Node, err,
 			`a Role with the verb create on "events" in the namespace default`)

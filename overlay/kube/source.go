@@ -27,11 +27,12 @@ import (
 )
 
 // AddressAnnotation is the default Node annotation for the node's IPs, such as "192.0.2.1,2001:db8::1",
-// which replace its InternalIPs. An operator writes it, or an agent that advertises the addresses of an interface.
+// which replace its InternalIPs. It is set by an operator, or by an agent that advertises an interface's addresses.
 const AddressAnnotation = "cnikit.io/underlay-address"
 
 // PublicAddressAnnotation is the annotation for the IP at which other sites reach a Node behind NAT, such as
-// "203.0.113.1", or one of each family. The InternalIPs, or the addresses of [AddressAnnotation], are then private.
+// "203.0.113.1", or one of each family. The InternalIPs, or the addresses in "cnikit.io/underlay-address", are then
+// treated as private.
 const PublicAddressAnnotation = "cnikit.io/public-address"
 
 // NoPublicAddress is the value of [PublicAddressAnnotation] for a Node that can only dial out.
@@ -104,28 +105,28 @@ func New(cfg *rest.Config, o Options) (*Source, error) {
 	switch {
 	case cfg != nil:
 		if _, _, err := rest.DefaultServerUrlFor(cfg); err != nil {
-			return nil, fmt.Errorf("make a source of Kubernetes Nodes: Host=%q: %w; write it like https://192.0.2.1:6443",
+			return nil, fmt.Errorf("create a source of Kubernetes Nodes: Host=%q: %w; write it like https://192.0.2.1:6443",
 				cfg.Host, err)
 		}
 		server = cfg.Host
 		cfg = rest.CopyConfig(cfg)
 	case o.Informer == nil:
-		return nil, errors.New("make a source of Kubernetes Nodes: the configuration of the API server is nil; use Config")
+		return nil, errors.New("create a source of Kubernetes Nodes: the configuration of the API server is nil; use Config")
 	}
 
 	o.Log = cmp.Or(o.Log, slog.New(slog.DiscardHandler))
 	if err := kubewatch.Prefix(o.AnnotationPrefix).Validate(); err != nil {
-		return nil, fmt.Errorf("make a source of Kubernetes Nodes: %w", err)
+		return nil, fmt.Errorf("create a source of Kubernetes Nodes: %w", err)
 	}
 	o.AddressTypes = slices.Clone(o.AddressTypes)
 	for _, t := range o.AddressTypes {
 		if t != string(corev1.NodeInternalIP) && t != string(corev1.NodeExternalIP) {
-			return nil, fmt.Errorf("make a source of Kubernetes Nodes: address type %q: is not a type of IP addresses; "+
-				"use InternalIP or ExternalIP", t)
+			return nil, fmt.Errorf(
+				"create a source of Kubernetes Nodes: address type %q: is not an IP address type; use InternalIP or ExternalIP", t)
 		}
 	}
 	if reasons := validation.IsQualifiedName(o.SiteLabel); o.SiteLabel != "" && len(reasons) > 0 {
-		return nil, fmt.Errorf("make a source of Kubernetes Nodes: site label %q: is not the key of a label; "+
+		return nil, fmt.Errorf("create a source of Kubernetes Nodes: site label %q: is not a valid label key; "+
 			"write it like %s", o.SiteLabel, SiteLabel)
 	}
 
@@ -211,8 +212,8 @@ func (s *Source) watch(ctx context.Context, sink overlay.Sink) error {
 func (s *Source) newWatcher(m *mirror) (*kubewatch.Watcher[*nodeEvent], error) {
 	return kubewatch.New(s.config, kubewatch.Resource{
 		Version: "v1", Kind: "Node", Name: "nodes", Reader: "cnikit/overlay/kube",
-		Forbidden: `let a ClusterRole with the verbs get, list and watch on "nodes" of apiGroup "" be bound to this user ` +
-			"by a ClusterRoleBinding",
+		Forbidden: "bind a ClusterRole with the verbs get, " +
+			`list and watch on "nodes" of apiGroup "" to this user with a ClusterRoleBinding`,
 	}, m.convert, s.opts.Log)
 }
 
@@ -237,7 +238,7 @@ func (r *run) deliver(failure kubewatch.Failure) {
 	case failure.Err != nil:
 		r.reportError(failure.Err)
 	default:
-		r.opts.Log.Info("Kubernetes Nodes are watched again", "server", r.server)
+		r.opts.Log.Info("resumed watching Kubernetes Nodes", "server", r.server)
 		if r.opts.OnGood != nil {
 			r.opts.OnGood()
 		}
@@ -260,16 +261,17 @@ func restoreFailure(server string, lost []string) kubewatch.Failure {
 	}
 	return kubewatch.Failed(reconcile.Finding{
 		Code: codes.APIRestored, Subject: "nodes",
-		Message: fmt.Sprintf("list nodes at %s: the API server is back at an older state, which lacks Node %q%s",
+		Message: fmt.Sprintf("list nodes at %s: the API server has reverted to an older state, which lacks Node %q%s",
 			server, lost[0], more),
-		Fix: "restart the kubelet there, so that it registers again, or restart this program when the node is gone",
+		Fix: "restart the kubelet on that node so that it registers again, " +
+			"or restart this program if the node no longer exists",
 	})
 }
 
 func (r *run) reportError(err error) {
 	meanwhile := "no node is known so far"
 	if r.mirror.complete() {
-		meanwhile = "the nodes read before stay"
+		meanwhile = "the last known nodes stay in use"
 	}
 	err = fmt.Errorf("%w; %s", err, meanwhile)
 
@@ -296,11 +298,11 @@ func Config(kubeconfig string) (*rest.Config, error) {
 	file, err := clientcmd.LoadFromFile(kubeconfig)
 	switch {
 	case errors.Is(err, fs.ErrNotExist):
-		return nil, fmt.Errorf("read kubeconfig: %w; create it, or name none to use the ServiceAccount of the pod", err)
+		return nil, fmt.Errorf("read kubeconfig: %w; create it, or omit it to use the pod's ServiceAccount", err)
 	case err != nil:
 		return nil, fmt.Errorf("read kubeconfig %s: %w", kubeconfig, err)
 	case file.CurrentContext == "":
-		return nil, fmt.Errorf("read kubeconfig %s: current-context is not set; choose one by kubectl config use-context",
+		return nil, fmt.Errorf("read kubeconfig %s: current-context is not set; choose one with kubectl config use-context",
 			kubeconfig)
 	}
 
@@ -319,10 +321,10 @@ func Config(kubeconfig string) (*rest.Config, error) {
 // inCluster is [rest.InClusterConfig] with errors that say how to fix the pod.
 func inCluster() (*rest.Config, error) {
 	const doing = "read the ServiceAccount of the pod"
-	const mountFix = "give the pod a serviceAccountName and leave automountServiceAccountToken on, or name a kubeconfig"
+	const mountFix = "give the pod a serviceAccountName and leave automountServiceAccountToken on, or use a kubeconfig"
 	if os.Getenv("KUBERNETES_SERVICE_HOST") == "" || os.Getenv("KUBERNETES_SERVICE_PORT") == "" {
-		return nil, fmt.Errorf("%s: KUBERNETES_SERVICE_HOST and KUBERNETES_SERVICE_PORT are not set, as they are in a pod: "+
-			"run it in one, set both, or name a kubeconfig", doing)
+		return nil, fmt.Errorf("%s: KUBERNETES_SERVICE_HOST and KUBERNETES_SERVICE_PORT are not set; "+
+			"run this in a pod, set both, or use a kubeconfig", doing)
 	}
 
 	if _, err := certutil.NewPool(serviceAccountCA); err != nil { // InClusterConfig would ignore the error

@@ -288,7 +288,7 @@ func TestRefusals(t *testing.T) {
 			`cannot list resource "nodes"`, `a ClusterRole with the verbs get, list and watch`, "no node is known so far",
 		}},
 		"watch alone is forbidden": {map[string]int{"watch": http.StatusForbidden}, true, codes.APIForbidden, []string{
-			`cannot watch resource "nodes"`, "the nodes read before stay",
+			`cannot watch resource "nodes"`, "last known nodes",
 		}},
 		"credentials":   {status: both(http.StatusUnauthorized), code: codes.APIUnauthorized},
 		"other service": {status: both(http.StatusNotFound), code: codes.APINotFound},

@@ -127,11 +127,11 @@ func NewEngine(status func() reconcile.Status) *Engine {
 	const prefix = "cnikit_reconcile_"
 	e := &Engine{
 		took: prometheus.NewHistogram(prometheus.HistogramOpts{
-			Name: prefix + "round_duration_seconds", Help: "Histogram of the rounds by their duration.",
+			Name: prefix + "round_duration_seconds", Help: "Duration of reconciliation rounds, as a histogram.",
 			Buckets: prometheus.ExponentialBuckets(0.001, 4, 8),
 		}),
-		applied:  counter(prefix+"applied_total", "Keys that were created or changed."),
-		deleted:  counter(prefix+"deleted_total", "Keys that were deleted."),
+		applied:  counter(prefix+"applied_total", "Objects, such as routes, that were created or changed."),
+		deleted:  counter(prefix+"deleted_total", "Objects, such as routes, that were deleted."),
 		failures: map[string]int{},
 	}
 
@@ -146,13 +146,14 @@ func NewEngine(status func() reconcile.Status) *Engine {
 
 	e.group = group{
 		e.took, e.applied, e.deleted,
-		each("keys", "Keys by state: desired, observed, failing, or held back from deletion.", addKeys, "state"),
-		each("failures_total", "Failed observations and writes.", e.addFailures),
-		each("converged", "Whether every desired key has its value.",
+		each("keys", "Objects, such as routes, by state: desired, observed, failing, or held back from deletion.",
+			addKeys, "state"),
+		each("failures_total", "Failed attempts to read or write a target's state.", e.addFailures),
+		each("converged", "Whether all objects of a target, such as routes, are in their desired state.",
 			func(add Add, t reconcile.TargetStatus) { add.If(t.Converged, t.Name) }),
 		each("drift_repaired_total", "Writes that undid a change by another party.",
 			func(add Add, t reconcile.TargetStatus) { add(float64(t.Repaired), t.Name) }),
-		each("last_look_timestamp_seconds", "Time of the last complete observation.",
+		each("last_look_timestamp_seconds", "Time when a target's state was last read completely.",
 			func(add Add, t reconcile.TargetStatus) { add.Time(t.LastLook, t.Name) }),
 	}
 	return e

@@ -154,7 +154,7 @@ func firstFailure(s reconcile.Status) error {
 // pendingWrites observes the node, and returns an error with the writes that are due, or nil if there are none.
 func (a *agent) pendingWrites() error {
 	if plan := a.plan(); !plan.Empty() {
-		return fmt.Errorf("these writes are due, and an agent would find them only at its next resync:\n%v", plan)
+		return fmt.Errorf("these writes are still needed, but an agent would find them only at its next resync:\n%v", plan)
 	}
 	return nil
 }

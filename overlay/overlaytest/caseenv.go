@@ -94,7 +94,7 @@ func (e caseEnv) stopTask(t *task) error {
 	e.Helper()
 	t.cancel()
 	if !t.endsWithin(e.limit) {
-		e.Fatalf("%s has not returned %v after the end of its context", t.name, e.limit)
+		e.Fatalf("%s has not returned %v after its context was canceled", t.name, e.limit)
 	}
 	return t.err
 }

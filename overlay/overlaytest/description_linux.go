@@ -30,7 +30,7 @@ func checkTargets(w *network) {
 	var targets, again []reconcile.Target
 	a.agent.do(func() { targets, again = a.agent.backend.Targets(), a.agent.backend.Targets() })
 	if !slices.Equal(targets, again) {
-		w.Fatal("Targets returns other targets on each call")
+		w.Fatal("Targets returns different targets on each call")
 	}
 
 	for _, target := range slices.Concat(d.Essential, d.Local) {
@@ -102,7 +102,7 @@ func checkTunnelAddresses(w *network, a, b *node, d overlay.Description) {
 func checkComplaints(w *network, a, b *node, d overlay.Description) {
 	w.mustConnect(a, b)
 
-	w.eventually("accept a sound network", func() error {
+	w.eventually("accept a healthy network", func() error {
 		var errs []error
 		a.agent.do(func() {
 			if d.Obstacles != nil {

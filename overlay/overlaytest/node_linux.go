@@ -129,7 +129,7 @@ func isIPv6Autoconf(line string) bool {
 // differs returns the difference between an expected state and the present one.
 func (s *namespace) differs(want cnitest.State) error {
 	if diff := want.Diff(s.state()); diff != "" {
-		return fmt.Errorf("the node lacks (-) or has too much (+):\n%s", diff)
+		return fmt.Errorf("the node has missing (-) or extra (+) state:\n%s", diff)
 	}
 	return nil
 }

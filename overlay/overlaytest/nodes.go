@@ -118,7 +118,7 @@ func (n *Node) unexpectedExit() error {
 	if n.agent == nil || !n.agent.Ended() {
 		return nil
 	}
-	return fmt.Errorf("the agent of %s has ended by itself: %v", n.Name, n.agent.ProcessState)
+	return fmt.Errorf("the agent of %s exited unexpectedly: %v", n.Name, n.agent.ProcessState)
 }
 
 // await is like eventually, but gives up as soon as an agent has ended.
@@ -141,7 +141,7 @@ func (n *Node) Start(flags ...string) {
 	c := n.cluster
 	c.Helper()
 	if n.agent != nil {
-		c.Fatalf("the agent of %s has been started; call Stop or Kill first", n.Name)
+		c.Fatalf("the agent of %s is already running; call Stop or Kill first", n.Name)
 	}
 
 	c.must(n.writeTopology(), "write "+TopologyFile)
@@ -212,7 +212,7 @@ func (n *Node) ready() error {
 		return fmt.Errorf("degraded: %s", strings.Join(report.Blockers, "; "))
 	}
 	if report.Starting {
-		return errors.New("the agent still shows the report of the earlier one")
+		return errors.New("the agent still shows the previous agent's report")
 	}
 
 	_, err = n.Run("ready") // plugins read the file, which is written a round later
@@ -237,7 +237,7 @@ func (n *Node) takeAgent() *rig.Process {
 	n.cluster.requireAgents()
 	agent := n.agent
 	if agent == nil {
-		n.cluster.Fatalf("the agent of %s does not run; call Start first", n.Name)
+		n.cluster.Fatalf("the agent of %s is not running; call Start first", n.Name)
 	}
 	n.agent = nil
 	return agent

@@ -60,7 +60,7 @@ func TestNodesFromTheStartToUninstall(t *testing.T) {
 	two.Stop()
 	_, err = two.Run("uninstall")
 	require.ErrorAs(t, err, new(*exec.ExitError))
-	require.ErrorContains(t, err, "of pods")
+	require.ErrorContains(t, err, "pod interfaces")
 	server.Delete()
 	assert.FileExists(t, two.Path("/opt/cni/bin/cnikit-ptp"))
 	_, err = two.Run("uninstall")
@@ -122,7 +122,7 @@ func TestAFailedTestShowsTheLogAndLeavesNoProcess(t *testing.T) {
 	testenv.Long(t)
 	t.Parallel()
 	referenceNodes(t, 1) // skips or builds outside the trials
-	const crashed, ready = "the agent of node1 has ended by itself", "ready: pods can be attached"
+	const crashed, ready = "the agent of node1 exited unexpectedly", "ready: pods can be attached"
 	for name, c := range map[string]struct {
 		flag         string
 		then         func(*Node)

@@ -105,15 +105,15 @@ func checkNilSelf(w *network) {
 
 	absent := a.topology([]overlay.Node{b.listing()})
 	a.agent.deliver(absent)
-	w.must(retry(patience, a.agent.unsettled), "converge without the own node")
-	w.must(a.differs(before), "keep the state without the own node")
+	w.must(retry(patience, a.agent.unsettled), "converge without the local node")
+	w.must(a.differs(before), "keep the state without the local node")
 	w.mustConnect(a, b)
 
 	w.stop(a)
 	restarted := newAgent(a, w.newBackend)
 	restarted.deliver(absent)
-	w.must(restarted.refusal, "SetTopology without the own node")
-	restarted.mustNotPlanWrites("after a restart without the own node")
+	w.must(restarted.refusal, "SetTopology without the local node")
+	restarted.mustNotPlanWrites("after a restart without the local node")
 }
 
 // mustNotPlanWrites ignores failed observations: a backend may need its own node to observe.

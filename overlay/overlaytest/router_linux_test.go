@@ -202,7 +202,7 @@ func (unstable) Targets() []reconcile.Target {
 
 func TestTargetsAreCheckedWithoutADescription(t *testing.T) {
 	cnitest.Need(t, "bridge", "veth")
-	mustFail(t, "other targets on each call", func(e caseEnv) {
+	mustFail(t, "targets on each call", func(e caseEnv) {
 		checkTargets(newNetwork(e, []family{ipv4}, func(Host) overlay.Backend { return unstable{newRouter()} }))
 	})
 }

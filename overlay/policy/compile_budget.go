@@ -24,8 +24,8 @@ const (
 
 func (r resource) String() string {
 	return [...]string{
-		"exceptions (a list of peers with one port)", "different lists of peers",
-		"addresses in lists of peers", "comparisons of labels",
+		"allow rules (each list of peers counts once per port)", "distinct peer lists",
+		"addresses in peer lists", "label comparisons",
 	}[r]
 }
 
@@ -71,8 +71,8 @@ type refusal struct {
 func (r refusal) problem() error {
 	const fix = "merge or remove rules, or select fewer peers"
 	if r.cluster {
-		cause := fmt.Errorf("cluster policy %s fails closed on this node, so it accepts nothing and its other rules "+
-			"deny all: with the smaller cluster policies it exceeds the limit for %v", r.name, r.lacking)
+		cause := fmt.Errorf("cluster policy %s fails closed on this node, so it accepts nothing and its other rules deny "+
+			"all traffic: together with the smaller cluster policies it exceeds the limit for %v", r.name, r.lacking)
 		return newProblem(codes.PolicyOverLimit, r.name, cause, fix)
 	}
 
@@ -81,7 +81,8 @@ func (r refusal) problem() error {
 		others = "of all namespaces"
 	}
 	name := r.namespace + "/" + r.name
-	cause := fmt.Errorf("policy %s allows nothing on this node: with the smaller policies %s it exceeds the limit for %v",
+	cause := fmt.Errorf(
+		"policy %s allows nothing on this node: together with the smaller policies %s it exceeds the limit for %v",
 		name, others, r.lacking)
 	return newProblem(codes.PolicyOverLimit, name, cause, fix)
 }

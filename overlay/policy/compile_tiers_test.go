@@ -54,11 +54,11 @@ func TestFaultsOfClusterRulesFailClosed(t *testing.T) {
 	unknown, all := Selector{{Key: "a", Operator: "Gt"}}, podsOf(nil)
 	for want, rule := range map[string]ClusterRule{
 		"domainNames":                      {Peers: all, Ports: tcp(1), Unsupported: "domainNames"},
-		"does not have peers":              {},
+		"has no peers":                     {},
 		"peer 0: needs exactly one":        {Peers: []ClusterPeer{{}}},
 		"peer 1: needs exactly one":        {Peers: append(podsOf(nil), ClusterPeer{Nodes: &Selector{}, Pods: app("a")})},
 		`peer 0: label "a": operator "Gt"`: {Peers: []ClusterPeer{{Nodes: &unknown}}},
-		"peer 0: the networks have":        {Peers: networks("::ffff:10.0.0.0/104")},
+		"peer 0: the networks":             {Peers: networks("::ffff:10.0.0.0/104")},
 		"ports[0]: protocol 0":             {Peers: all, Ports: []Port{{Number: 1}}},
 		"ports[0]: nodes and networks":     {Peers: networks("10.0.0.0/8"), Ports: []Port{{Name: "http"}}},
 	} {
@@ -93,12 +93,12 @@ func TestUnknownLabelsFailClosed(t *testing.T) {
 	pod.Namespace, c.Pods = "new", slices.Delete(c.Pods, web, web+1)
 	e, a := enforcerOf(t, c), attachmentOf(pod)
 	e.Attach(a)
-	require.ErrorContains(t, e.Wait(ended, a), "has not delivered the pod")
+	require.ErrorContains(t, e.Wait(ended, a), "not received the pod")
 	require.False(t, e.Rules().admits(web, db), "it may be a denied peer")
 	require.False(t, e.Rules().admits(other, web), "it may be the database")
 
 	e.Sink().Pods.Set(pod)
-	require.ErrorContains(t, e.Wait(ended, a), "has not delivered the namespace")
+	require.ErrorContains(t, e.Wait(ended, a), "not received the namespace")
 	require.True(t, e.Rules().admits(web, db) && e.Rules().admits(other, web))
 	require.False(t, e.Rules().admits(web, outside))
 	standing, _ := e.Standing(pod.Addresses[0])

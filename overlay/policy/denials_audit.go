@@ -84,7 +84,7 @@ func (k *kernel) endAudit(last map[netip.Addr]Standing) error {
 		return err
 	})
 	if err != nil && !errors.Is(err, errors.ErrUnsupported) {
-		return fmt.Errorf("end the audit mode of the last rules: %w", err)
+		return fmt.Errorf("turn off audit mode in the existing rules: %w", err)
 	}
 	return nil
 }

@@ -197,7 +197,7 @@ func TestAFloodDoesNotHideOtherClients(t *testing.T) {
 	}
 	require.Eventually(t, func() bool {
 		all := count("packet denied")
-		for _, m := range regexp.MustCompile(`left out.* packets=(\d+)`).FindAllStringSubmatch(log.String(), -1) {
+		for _, m := range regexp.MustCompile(`not logged.* packets=(\d+)`).FindAllStringSubmatch(log.String(), -1) {
 			n, _ := strconv.Atoi(m[1])
 			all += n
 		}

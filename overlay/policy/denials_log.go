@@ -103,7 +103,7 @@ func (e *Enforcer) startLog(ctx context.Context) (stop func()) {
 		for ctx.Err() == nil {
 			if err := e.listen(ctx, &lost); err != nil {
 				e.noteUnlogged(newProblem(codes.DenialsNotLogged, "", fmt.Errorf("denied packets are not logged: %w", err),
-					"the log needs a free group, and the module nfnetlink_log"))
+					"the log needs an unused nflog group, and the module nfnetlink_log"))
 			}
 			wait.Sleep(ctx, listenInterval)
 		}
@@ -238,7 +238,7 @@ func protocolName(number byte) string {
 func (e *Enforcer) reportOmitted(ctx context.Context, reported uint64, lost *atomic.Uint64) {
 	for wait.Sleep(ctx, omittedInterval) {
 		if all := e.omitted() + lost.Load(); all > reported {
-			e.config.Log.Info("denied packets are left out of the log, because they repeat a line or exceed its rate",
+			e.config.Log.Info("some denied packets were not logged, because they repeat a line or exceed the rate limit",
 				"packets", all-reported)
 			reported = all
 		}

@@ -52,7 +52,7 @@ type Config struct {
 func (c Config) validate() error {
 	switch reason := names.Interface(c.Bridge); {
 	case c.Node == "":
-		return errors.New("node: is empty; use the name that the pods have for this node")
+		return errors.New("node: is empty; use this node's name, as in its pods' spec.nodeName")
 	case len(c.Network) > 200:
 		return fmt.Errorf("network=%s: too long for the name of a table; use up to 200 bytes", c.Network)
 	case c.Bridge != "" && reason != "":
@@ -304,13 +304,13 @@ func (e *Enforcer) Wait(ctx context.Context, a Attachment) error {
 // checkDelivered returns an error if the source has yet to deliver an object that the pod's rules depend on.
 func (e *Enforcer) checkDelivered(a Attachment) error {
 	if len(e.missing) > 0 {
-		return fmt.Errorf("the source has not listed the %s yet", e.missing[0])
+		return fmt.Errorf("the %s have not been listed yet", e.missing[0])
 	}
 	if len(e.index.policies[a.Namespace]) > 0 && e.index.podOf(&a) == nil {
-		return errors.New("the source has not delivered the pod yet")
+		return errors.New("the agent has not received the pod yet")
 	}
 	if kind := e.index.awaitedKind(&a); kind != "" {
-		return fmt.Errorf("the source has not delivered the %s yet", kind)
+		return fmt.Errorf("the agent has not received the %s yet", kind)
 	}
 	return nil
 }
@@ -324,7 +324,7 @@ func (e *Enforcer) checkWritten(a Attachment, revision uint64) error {
 
 	bypassed := written && e.have.bypassed && slices.ContainsFunc(normalize(a.Addresses), e.want.rules.isolates)
 	if !written || bypassed {
-		return cmp.Or(e.failure, errors.New("the engine has not written the rules yet"))
+		return cmp.Or(e.failure, errors.New("the agent has not written the rules yet"))
 	}
 	return nil
 }

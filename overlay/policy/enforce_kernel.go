@@ -210,7 +210,7 @@ func CheckBridges() error {
 	defer c.Close()
 
 	if _, err := c.Sysctl("net/bridge/bridge-nf-call-iptables"); err != nil {
-		return fmt.Errorf("policies cannot hold between the pods of this node: %w; load the module br_netfilter", err)
+		return fmt.Errorf("policies cannot be enforced between the pods of this node: %w; load the module br_netfilter", err)
 	}
 	return nil
 }
@@ -228,7 +228,7 @@ func (k *kernel) makeBridgeCallRules() error {
 	}
 
 	if err := nl.EnableBridgeNetfilter(k.Bridge); err != nil {
-		return fmt.Errorf("policies may not hold between the pods of this node: %w", err)
+		return fmt.Errorf("policies may not be enforced between the pods of this node: %w", err)
 	}
 	return CheckBridges()
 }

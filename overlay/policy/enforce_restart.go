@@ -70,7 +70,7 @@ func (e *Enforcer) Shut(ctx context.Context, last map[netip.Addr]Standing) (bool
 	sink.Pods.Replace(c.Pods)
 	sink.Policies.Replace(c.Policies)
 	if err := interim.kernel.Apply(ctx, e.config.table(), interim.want, nil); err != nil {
-		return false, fmt.Errorf("close the pods that were isolated: %w", err)
+		return false, fmt.Errorf("block the traffic of previously isolated pods: %w", err)
 	}
 	return true, nil
 }

@@ -112,14 +112,14 @@ func TestInvalidConfig(t *testing.T) {
 func TestInvalidPoliciesAllowNothing(t *testing.T) {
 	all, unknown := netip.MustParsePrefix("0.0.0.0/0"), Selector{{Key: "a", Operator: "Gt"}}
 	for want, rule := range map[string]Rule{
-		`peer 0: label "a": operator "Gt"`: {Peers: []Peer{{Pods: unknown}}},
-		`peer 1: label "a"`:                {Peers: []Peer{{}, {Namespaces: &unknown}}},
-		"peer 0: has a block and":          {Peers: []Peer{{Pods: app("other"), Block: &Block{Prefix: all}}}},
-		"peer 0: the block has invalid":    {Peers: []Peer{{Block: &Block{all, []netip.Prefix{{}}}}}},
-		"ports[0]: protocol 0":             {Ports: []Port{{}}},
-		"ports[0]: 0-300 is not":           {Ports: []Port{{Protocol: TCP, End: 300}}},
-		"ports[0]: 255-1 is not":           {Ports: []Port{{TCP, dbPort, 1, ""}}},
-		"ports[0]: has the name":           {Ports: []Port{{TCP, dbPort, 0, "a"}}},
+		`peer 0: label "a": operator "Gt"`:     {Peers: []Peer{{Pods: unknown}}},
+		`peer 1: label "a"`:                    {Peers: []Peer{{}, {Namespaces: &unknown}}},
+		"peer 0: has both":                     {Peers: []Peer{{Pods: app("other"), Block: &Block{Prefix: all}}}},
+		"peer 0: the ipBlock contains invalid": {Peers: []Peer{{Block: &Block{all, []netip.Prefix{{}}}}}},
+		"ports[0]: protocol 0":                 {Ports: []Port{{}}},
+		"ports[0]: 0-300 is not":               {Ports: []Port{{Protocol: TCP, End: 300}}},
+		"ports[0]: 255-1 is not":               {Ports: []Port{{TCP, dbPort, 1, ""}}},
+		"ports[0]: has the name":               {Ports: []Port{{TCP, dbPort, 0, "a"}}},
 	} {
 		c := shop()
 		c.Policies[0].Ingress.Allow = append(c.Policies[0].Ingress.Allow, rule)
@@ -142,10 +142,10 @@ func TestAttachedPodIsClosedUntilItArrives(t *testing.T) {
 	c.Pods[other].UID, successor.UID = "old", "new"
 	a := attachmentOf(successor)
 	e.Attach(a)
-	require.ErrorContains(t, e.Wait(ended, a), "has not listed the pods")
+	require.ErrorContains(t, e.Wait(ended, a), "pods have not been listed")
 
 	e.Sink().replace(c)
-	require.ErrorContains(t, e.Wait(ended, a), "has not delivered the pod")
+	require.ErrorContains(t, e.Wait(ended, a), "not received the pod")
 	require.False(t, e.Rules().admits(other, outside) || e.Rules().admits(outside, other))
 
 	successor.Addresses = nil

@@ -45,7 +45,7 @@ func (e *Enforcer) Explain(q Question, others ...Pod) (Explanation, error) {
 	defer e.mu.Unlock()
 
 	if len(e.missing) > 0 {
-		return Explanation{}, fmt.Errorf("the source has not listed the %s yet, so the rules are not known", e.missing[0])
+		return Explanation{}, fmt.Errorf("the %s have not been listed yet, so the rules are unknown", e.missing[0])
 	}
 
 	q.OwnNode, q.Audit = e.config.OwnNode, e.config.Audit
@@ -164,7 +164,7 @@ func (e *explainer) pairs(from, to endpoint) (pairs [][2]endpoint, _ error) {
 	case pairs != nil:
 		return pairs, nil
 	case e.Family != 0:
-		return nil, fmt.Errorf("%s or %s does not have an address of IPv%d; use the other family",
+		return nil, fmt.Errorf("%s or %s has no IPv%d address; use the other family",
 			from.short(), to.short(), e.Family)
 	}
 	return nil, fmt.Errorf("%s and %s do not have addresses of the same family, so they cannot connect",
@@ -227,14 +227,14 @@ func (e *explainer) decide(ev evaluation) Decision {
 
 	d.Predicted = e.enforced
 	if d.Predicted && ev.pod.Node != e.known.node {
-		e.note("%v is predicted: only the node of %s has the budget, the settings and the rules that apply", ev.direction,
+		e.note("%v is predicted: only the node of %s knows the limits, settings and rules that apply", ev.direction,
 			ev.pod.short())
 	}
 
 	mayBeOwnNode := ev.peer.HostNetwork && (ev.peer.Node == "" || ev.pod.Node == "")
 	ownNodeIsExempt := ev.direction == ingress || !e.OwnNode
 	if d.Verdict != Allowed && mayBeOwnNode && ownNodeIsExempt {
-		e.note("this holds for different nodes; %v is allowed if both ends are on one node", ev.direction)
+		e.note("this verdict assumes different nodes; %v is allowed if both ends are on one node", ev.direction)
 	}
 	return d
 }
@@ -279,7 +279,7 @@ func (ev evaluation) compileAndDecide() (Decision, error) {
 }
 
 func errNoFreeAddress(p endpoint) error {
-	return errors.New(p.short() + " cannot have " + p.addressText() + ", because these are taken")
+	return errors.New(p.short() + " cannot have " + p.addressText() + ", because none of those addresses is free")
 }
 
 // placePod stores the endpoint's pod in the index, with the node and IP that were chosen for it.

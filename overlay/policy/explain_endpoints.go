@@ -76,7 +76,7 @@ func (p endpoint) inFamily(family int) (endpoint, bool) {
 // identify validates an end of the question, and looks up its pod or node.
 func (e *explainer) identify(end End) (endpoint, error) {
 	if i := slices.IndexFunc(end.Within, func(p netip.Prefix) bool { return !p.IsValid() || p.Addr().Is4In6() }); i >= 0 {
-		return endpoint{}, fmt.Errorf("the possible addresses have %v; write an IPv4 or IPv6 prefix such as 10.244.0.0/16",
+		return endpoint{}, fmt.Errorf("the possible addresses include %v; write an IPv4 or IPv6 prefix such as 10.244.0.0/16",
 			end.Within[i])
 	}
 
@@ -93,7 +93,7 @@ func (e *explainer) identify(end End) (endpoint, error) {
 	case a.IsValid():
 		return e.byAddress(end, a), nil
 	}
-	return endpoint{}, errors.New("an end of the connection is empty; give a pod or an address")
+	return endpoint{}, errors.New("the source or destination is empty; specify a pod or an address")
 }
 
 // endpointAt returns the pod that owns an IP, or an unnamed endpoint if there is none.
@@ -163,13 +163,13 @@ func (e *explainer) byName(end End, only netip.Addr) (endpoint, error) {
 	switch {
 	case len(p.addresses) > 0: // attachments override the Pod's status
 	case p.pod == nil:
-		return p, fmt.Errorf("%s: is not known; give namespace and name of a running pod, or an address", end.short())
+		return p, fmt.Errorf("%s: is not known; specify the namespace and name of a running pod, or an address", end.short())
 	default:
 		p.Node = p.pod.Node
 		var lost error
 		for _, a := range normalize(p.pod.Addresses) {
 			if owner := x.endpointAt(a); owner.isPod() && !isIt(owner.Namespace, owner.Name) {
-				lost = fmt.Errorf("%s: its address %v belongs to %s now; ask for that pod", end.short(), a, owner.short())
+				lost = fmt.Errorf("%s: its address %v belongs to %s now; ask about that pod", end.short(), a, owner.short())
 			} else {
 				p.addresses = append(p.addresses, a)
 			}
@@ -181,7 +181,7 @@ func (e *explainer) byName(end End, only netip.Addr) (endpoint, error) {
 
 	if only.IsValid() {
 		if !slices.Contains(p.addresses, only) {
-			return p, fmt.Errorf("%s: does not have the address %v; give only one of the two", end.short(), only)
+			return p, fmt.Errorf("%s: does not have the address %v; specify either the pod or the address", end.short(), only)
 		}
 		p.addresses = []netip.Addr{only}
 	}
@@ -233,16 +233,16 @@ func parsePort(text string, to endpoint) (Protocol, uint16, error) {
 	case len(found) == 1:
 		return found[0].Protocol, found[0].Number, nil
 	case len(found) > 1:
-		return 0, 0, fmt.Errorf("port %q: %s has it as %s and as %s; give one of these", text, to.short(),
+		return 0, 0, fmt.Errorf("port %q: %s defines it as %s and as %s; use one of these", text, to.short(),
 			formatPort(found[0].Protocol, found[0].Number), formatPort(found[1].Protocol, found[1].Number))
 	case len(others) > 0:
-		return 0, 0, fmt.Errorf("port %q: %s has %s as %s; leave out the protocol, or give a number", text, to.short(),
+		return 0, 0, fmt.Errorf("port %q: %s defines %s as %s; omit the protocol, or use a number", text, to.short(),
 			name, enumerate(others))
 	case protocols[name] != 0:
 		return 0, 0, fmt.Errorf("port %q: lacks a number; write it like 9000/%s", text, name)
 	case len(names) > 0:
-		return 0, 0, fmt.Errorf("port %q: %s does not have it; give a number, or one of %s", text, to.short(),
+		return 0, 0, fmt.Errorf("port %q: %s has no port with this name; use a number, or one of %s", text, to.short(),
 			enumerate(names))
 	}
-	return 0, 0, fmt.Errorf("port %q: %s does not have known named ports; give a number", text, to.short())
+	return 0, 0, fmt.Errorf("port %q: %s has no known named ports; use a number", text, to.short())
 }

@@ -148,7 +148,7 @@ func (ev evaluation) byPolicies(d *Decision, isolating []*Policy, all []candidat
 	case d.Verdict == Allowed:
 		d.Reason = isolated + ", and each possible address of the peer matches a rule"
 	case pod == nil:
-		d.Reason = "the node has not received the labels of the pod yet, so " + isolated + " without exceptions"
+		d.Reason = "the node has not received the labels of the pod yet, so " + isolated + ", and no allow rule applies"
 	case slices.ContainsFunc(all, func(c candidate) bool { return c.Tier == "" }):
 		d.Reason = isolated + ", and no rule allows the connection"
 	default:
@@ -376,13 +376,13 @@ func (ev evaluation) blockMisses(b *Block) []miss {
 	case len(kept) > 0 && slices.Equal(nft.Merge(slices.Concat(kept, possible)), nft.Merge(slices.Clone(kept))):
 		return nil // the block covers every possible address
 	case slices.ContainsFunc(kept, overlaps):
-		return missed(medium, "unknown", "the address of %s may be outside the block %v", ev.peer.short(), b.Prefix)
+		return missed(medium, "unknown", "the address of %s may be outside the CIDR %v", ev.peer.short(), b.Prefix)
 	case overlaps(nft.RangeOf(b.Prefix)):
 		holes := slices.DeleteFunc(slices.Clone(b.Except), func(p netip.Prefix) bool { return !overlaps(nft.RangeOf(p)) })
-		return missed(small, "except", "the block %v excepts %s, which has %s", b.Prefix, enumerate(holes),
+		return missed(small, "except", "the CIDR %v excludes %s, which contains %s", b.Prefix, enumerate(holes),
 			ev.peer.addressText())
 	}
-	return missed(distant, "address", "the block %v does not have %s", b.Prefix, ev.peer.addressText())
+	return missed(distant, "address", "the CIDR %v does not contain %s", b.Prefix, ev.peer.addressText())
 }
 
 // podMisses returns why the selectors of p do not match the connection's peer, which may not be a known pod at all.
@@ -401,8 +401,8 @@ func (ev evaluation) podMisses(p Peer, policyNamespace string) (found []miss) {
 	case pod == nil && (ev.peer.isPod() || ev.isUnknownPod(ev.peer.at)):
 		return missed(medium, "unknown", "the node has not received %s with its address from the API yet", ev.peer.short())
 	case pod == nil && ev.peer.HostNetwork:
-		return missed(foreign, "address", "selectors of pods do not match %s, which has the address of a node; "+
-			"use a block of addresses", ev.peer.short())
+		return missed(foreign, "address",
+			"pod selectors do not match %s, which has a node's IP; use a CIDR, such as an ipBlock", ev.peer.short())
 	case pod == nil && ev.direction == egress && ev.peer.at.IsPrivate(): // may be a Service IP for the selected pods
 		return missed(medium, "address", "the rule selects pods, and %s does not belong to a known pod",
 			ev.peer.addressText())

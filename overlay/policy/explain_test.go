@@ -72,11 +72,11 @@ func TestADenialNamesTheNearestRule(t *testing.T) {
 		},
 		"except": {
 			Rule{[]Peer{blockPeer("10.0.0.0/8", "10.9.0.0/16", "10.0.2.0/24")}, sql}, "sql", "except",
-			"excepts 10.0.2.0/24, which has 10.0.2.5",
+			"10.0.2.0/24, which contains 10.0.2.5",
 		},
-		"block":   {Rule{[]Peer{blockPeer("10.9.0.0/16")}, sql}, "sql", "address", "does not have 10.0.2.5"},
+		"block":   {Rule{[]Peer{blockPeer("10.9.0.0/16")}, sql}, "sql", "address", "not contain 10.0.2.5"},
 		"invalid": {Rule{[]Peer{{Block: &Block{}}}, sql}, "sql", "invalid", "the rule is omitted"},
-		"budget":  {many, "sql", "budget", "exceeds the limit for exceptions"},
+		"budget":  {many, "sql", "budget", "exceeds the limit for allow rules"},
 	} {
 		t.Run(name, func(t *testing.T) {
 			e := explained(t, guardedDB(far, c.rule, far), webToDB(c.port))
@@ -130,7 +130,7 @@ func TestConnectionsThatTheRulesDoNotSee(t *testing.T) {
 		"a pod to its node":    {Question{From: db, To: own}, Allowed, "from a pod to its own node"},
 		"the same with option": {Question{From: db, To: own, OwnNode: true}, Denied, "without any rule for egress"},
 		"hostNetwork here":     {Question{From: hostPod("here"), To: db}, Allowed, "a pod with hostNetwork"},
-		"hostNetwork there":    {Question{From: hostPod("there"), To: db, Port: "1/udp"}, Denied, "use a block"},
+		"hostNetwork there":    {Question{From: hostPod("there"), To: db, Port: "1/udp"}, Denied, "ipBlock"},
 		"hostNetwork anywhere": {Question{From: hostPod(""), To: db}, Denied, "if both ends are on one node"},
 		"outside":              {Question{From: podEnd("pod3"), To: addressEnd("169.254.169.254")}, Allowed, "not belong"},
 	} {
@@ -183,7 +183,7 @@ func TestBadQuestions(t *testing.T) {
 		`"65536": is out of range`:                    webToDB("65536"),
 		`"80/icmp": is not a port with a protocol`:    webToDB("80/icmp"),
 		`"": is not a port`:                           webToDB(""),
-		"has sql as 5432/tcp":                         webToDB("sql/udp"),
+		"sql as 5432/tcp":                             webToDB("sql/udp"),
 		"like 9000/sctp":                              webToDB("sctp"),
 		"or one of sql, dns":                          webToDB("http"),
 		"as 53/udp and as 53/tcp":                     webToDB("dns"),
@@ -251,7 +251,7 @@ func TestAnEnforcerSeparatesFactsFromPredictions(t *testing.T) {
 	e, err := New(Config{Node: "here"})
 	require.NoError(t, err)
 	_, err = e.Explain(webToDB("80"))
-	require.ErrorContains(t, err, "has not listed the pods")
+	require.ErrorContains(t, err, "pods have not been listed")
 	require.Empty(t, e.Isolated())
 
 	c := guardedDB(Rule{Peers: []Peer{{Pods: app("web")}}})

@@ -276,12 +276,12 @@ func (p Peer) validate() error {
 	case p.Block == nil:
 		return slices.Concat(*p.Namespaces, p.Pods).validate()
 	case p.Namespaces != nil || len(p.Pods) > 0:
-		return errors.New("has a block and selectors; use a peer for each")
+		return errors.New("has both an ipBlock and selectors; use a separate peer for each")
 	}
 
 	for _, prefix := range append([]netip.Prefix{p.Block.Prefix}, p.Block.Except...) {
 		if !prefix.IsValid() || prefix.Addr().Is4In6() {
-			return fmt.Errorf("the block has %v; write an IPv4 or IPv6 prefix such as 192.0.2.0/24", prefix)
+			return fmt.Errorf("the ipBlock contains %v; write an IPv4 or IPv6 prefix such as 192.0.2.0/24", prefix)
 		}
 	}
 	return nil

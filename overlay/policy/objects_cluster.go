@@ -86,8 +86,8 @@ func (p ClusterPolicy) Validate() error {
 		return fmt.Errorf("cluster policy %s applies to all pods, and only denies: %w", p.Name, err)
 	}
 	if p.Tier != p.tier() {
-		return fmt.Errorf("cluster policy %s comes before the policies of namespaces, and only denies: "+
-			"tier %q is unknown; use Admin or Baseline", p.Name, p.Tier)
+		return fmt.Errorf("cluster policy %s comes before NetworkPolicies, and only denies: tier %q is unknown; "+
+			"use Admin or Baseline", p.Name, p.Tier)
 	}
 
 	for d := range directions {
@@ -139,7 +139,7 @@ func (r ClusterRule) validate() error {
 	case r.Action != Accept && r.Action != Deny && r.Action != Pass:
 		return fmt.Errorf("action %q is unknown; use Accept, Deny or Pass", r.Action)
 	case len(r.Peers) == 0:
-		return errors.New("does not have peers; list at least one")
+		return errors.New("has no peers; list at least one")
 	}
 
 	for i, p := range r.Peers {
@@ -177,7 +177,7 @@ func (p ClusterPeer) validate() error {
 
 	for _, prefix := range p.Networks {
 		if !prefix.IsValid() || prefix.Addr().Is4In6() {
-			return fmt.Errorf("the networks have %v; write an IPv4 or IPv6 prefix such as 192.0.2.0/24", prefix)
+			return fmt.Errorf("the networks contain %v; write an IPv4 or IPv6 prefix such as 192.0.2.0/24", prefix)
 		}
 	}
 	return nil

@@ -67,7 +67,7 @@ func (c Config) validate() error {
 
 	if c.Device == nil {
 		refuse(d.Device != "" || c.Overhead != 0, "Device", nil,
-			"missing; return the tunnel device, or leave Description.Device and Overhead out")
+			"missing; return the tunnel device, or omit Description.Device and Overhead")
 		return errors.Join(errs...)
 	}
 
@@ -253,7 +253,7 @@ func (c Config) checkDevice(link netlink.Link) error {
 		return errors.New("function Device returned nil; return the tunnel device")
 	}
 	if kind := link.Type(); kind != c.Description.DeviceKind && !strings.HasPrefix(kind, "ip6") {
-		return fmt.Errorf("Description.DeviceKind=%q: Device returned the kind %q; name that kind",
+		return fmt.Errorf("Description.DeviceKind=%q: Device returned the kind %q; set it to that kind",
 			c.Description.DeviceKind, kind)
 	}
 	return nil

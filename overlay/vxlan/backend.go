@@ -147,7 +147,7 @@ func (b *Backend) SetTopology(t overlay.Topology) error {
 	b.whole = false
 	if t.Self != nil {
 		if err := checkSelf(*t.Self); err != nil {
-			return fmt.Errorf("set topology: own node %q: %w", t.Self.Name, err)
+			return fmt.Errorf("set topology: local node %q: %w", t.Self.Name, err)
 		}
 		self := *t.Self
 		self.PodCIDRs = slices.Clone(self.PodCIDRs)
@@ -188,7 +188,7 @@ func (b *Backend) ChangePeers(c overlay.Change) error {
 	defer b.mu.Unlock()
 
 	if !b.whole {
-		return errors.New("change peers: the last topology is missing or was not accepted whole; call SetTopology")
+		return errors.New("change peers: the last topology is missing or was not fully accepted; call SetTopology")
 	}
 
 	for _, p := range c.Removed {
@@ -225,12 +225,12 @@ func checkSelf(self overlay.Peer) error {
 	if !isPlainAddr(self.Underlay) {
 		return &FieldError{
 			Key: "underlay", Value: self.Underlay, Reason: "not a plain IPv4 or IPv6 address",
-			Fix: "give the node an address without a zone or a mapping",
+			Fix: "give the node an address that has no zone and is not IPv4-mapped",
 		}
 	}
 	if !hostnet.Unicast(self.MAC) {
 		return &FieldError{
-			Key: "mac", Value: self.MAC, Reason: "not a unicast address", Fix: "derive it by overlay.TunnelMAC",
+			Key: "mac", Value: self.MAC, Reason: "not a unicast address", Fix: "derive it with overlay.TunnelMAC",
 		}
 	}
 	return checkTunnel(self.Tunnel)
@@ -292,12 +292,12 @@ func (b *Backend) hostFaults() reconcile.Findings {
 
 // strictFilter returns the finding for a link with a strict rp_filter.
 func (c Config) strictFilter(link string) reconcile.Finding {
-	lost := "packets of pods of other nodes to addresses of this node"
+	lost := "packets from pods on other nodes to this node's addresses"
 	switch {
 	case link == c.Device && c.Masqueraded:
 		lost = "connections from the addresses of other nodes to pods of this node"
 	case link == c.Device:
-		lost = "answers of other nodes to pods of this node"
+		lost = "replies from other nodes to pods on this node"
 	}
 	return hostnet.StrictFilter(link, lost)
 }

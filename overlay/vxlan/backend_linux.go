@@ -181,8 +181,8 @@ func (b *Backend) cleanLinks(ctx context.Context, conn netConn) error {
 		case ours:
 			errs = append(errs, conn.DelLink(l))
 		case v != nil && v.Name == b.config.Device && v.VxlanId == b.config.VNI && v.Alias == "":
-			errs = append(errs, fmt.Errorf("device %s: left alone, it has our name but not our mark; "+
-				"if it is a left-over, remove it by hand",
+			errs = append(errs, fmt.Errorf(
+				"device %s: not removed, because it has our name but not our alias; if it is a leftover, remove it by hand",
 				b.config.Device))
 		}
 	}
@@ -237,7 +237,7 @@ func (k *kernel) checkCollisions(conn netConn) error {
 		network = "udp6"
 	}
 	if !bound && conn.PortInUse(network, c.Port) {
-		errs = append(errs, portTaken(c.Port, "a program of this node"))
+		errs = append(errs, portTaken(c.Port, "a program on this node"))
 	}
 	return errors.Join(errs...)
 }
@@ -249,7 +249,7 @@ func nameTaken(by netlink.Link) error {
 func vniTaken(by *netlink.Vxlan) error {
 	return obstacleError(hostnet.Obstacle{
 		Code: codes.VNITaken, Subject: by.Name, Key: "vni", Value: by.VxlanId,
-		Reason: fmt.Sprintf("the device %s, which is not ours, has it on port %d", by.Name, by.Port),
+		Reason: fmt.Sprintf("another program's device %s already uses this VNI on port %d", by.Name, by.Port),
 		Fix:    "remove that device, or use another VNI or port on all nodes",
 	})
 }

@@ -277,7 +277,7 @@ func TestMalformedPeerDoesNotStopTheOthers(t *testing.T) {
 		}
 		require.Len(t, target.Failing, 1)
 		assert.Equal(t, "10.244.8.0/24", target.Failing[0].Key)
-		assert.ErrorContains(t, target.Failing[0].Err, "a route that is not ours")
+		assert.ErrorContains(t, target.Failing[0].Err, "another program's route")
 	}
 	for _, target := range a.backend.Essential() {
 		assert.NotEqual(t, "vxlan routes", target.Name())
@@ -309,7 +309,7 @@ func TestCleanup(t *testing.T) {
 	t.Run("a device of our name without our mark is named, and stays", func(t *testing.T) {
 		n.Run("ip link add cnikit.5000 type vxlan id 5000 dstport 4789")
 		require.ErrorContains(t, other.Cleanup(t.Context()),
-			"device cnikit.5000: left alone, it has our name but not our mark")
+			"device cnikit.5000: not removed")
 		n.index()
 	})
 	t.Run("ended context", func(t *testing.T) {

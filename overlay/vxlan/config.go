@@ -107,11 +107,11 @@ func (c Config) Validate() error {
 	refuse(c.Port < 1 || c.Port > 65535, "port", c.Port, "not a UDP port", "use 1 to 65535; 4789 is the registered one")
 	refuse(c.MTU != 0 && (c.MTU < hostnet.MinIPv6MTU || c.MTU > 65535-overhead), "mtu", c.MTU,
 		"not an MTU that IPv6 and VXLAN can use",
-		fmt.Sprintf("use %d to %d, or 0 for the underlay's less %d", hostnet.MinIPv6MTU, 65535-overhead, overhead))
+		fmt.Sprintf("use %d to %d, or 0 for the underlay's MTU minus %d", hostnet.MinIPv6MTU, 65535-overhead, overhead))
 	refuse(c.RouteProtocol < 5 || c.RouteProtocol > 255, "routeProtocol", c.RouteProtocol,
-		"not a protocol that can mark our routes", "use 5 to 255; the kernel and the administrator use the lower ones")
+		"not a usable route protocol number", "use 5 to 255; the kernel and the administrator use the lower ones")
 	refuse(c.Linger < 0, "linger", c.Linger, "negative",
-		"use a time in which all nodes learn of a change, or 0 for the default")
+		"use a duration long enough for all nodes to learn of a change, or 0 for the default")
 	if reason := names.NewInterface(c.Device); reason != "" {
 		refuse(true, "device", fmt.Sprintf("%q", c.Device), reason,
 			"use up to 15 letters, digits, dots, dashes and underscores")

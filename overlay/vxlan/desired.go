@@ -84,7 +84,7 @@ func (d *desired) addPeer(c Config, self, p overlay.Peer) error {
 		key := keyFor(cidr)
 		r := route{Via: ipOf(cidr.Addr()), Src: ipOf(src), MTU: int32(p.Tunnel.MTU)}
 		if d.cidrTaken(key, r.Via) {
-			errs = append(errs, fmt.Errorf("pod CIDR %v: another node has it; give each node its own", cidr))
+			errs = append(errs, fmt.Errorf("pod CIDR %v: another node already uses it; give each node its own", cidr))
 			continue
 		}
 		if src.Is6() && r.MTU != 0 {
@@ -159,21 +159,21 @@ func (d *desired) check(self, p overlay.Peer) error {
 		return fmt.Errorf("underlay address %v: not %s, which this node uses; give all nodes an address of one family",
 			p.Underlay, family)
 	case p.Underlay == self.Underlay:
-		return fmt.Errorf("underlay address %v: it is our own; give each node its own", p.Underlay)
+		return fmt.Errorf("underlay address %v: this node already uses it; give each node its own", p.Underlay)
 	case !hostnet.Unicast(p.MAC):
-		return fmt.Errorf("tunnel MAC address %v: not a unicast address; derive it by overlay.TunnelMAC", p.MAC)
+		return fmt.Errorf("tunnel MAC address %v: not a unicast address; derive it with overlay.TunnelMAC", p.MAC)
 	case p.MAC == self.MAC:
-		return fmt.Errorf("tunnel MAC address %v: it is our own; the nodes must have different UIDs", p.MAC)
+		return fmt.Errorf("tunnel MAC address %v: this node already uses it; the nodes must have different UIDs", p.MAC)
 	}
 
 	if other, taken := d.fdb[fdbKey{MAC: p.MAC}]; taken && other.Dst.Addr() != p.Underlay {
-		return fmt.Errorf("tunnel MAC address %v: the peer at %v has it; the nodes must have different UIDs",
+		return fmt.Errorf("tunnel MAC address %v: the peer at %v already uses it; the nodes must have different UIDs",
 			p.MAC, other.Dst)
 	}
 
 	for _, cidr := range p.PodCIDRs {
 		if !cidr.IsValid() || cidr != cidr.Masked() {
-			return fmt.Errorf("pod CIDR %v: not a network; clear the bits beyond its length", cidr)
+			return fmt.Errorf("pod CIDR %v: not a network address; clear its host bits", cidr)
 		}
 	}
 	return checkTunnel(p.Tunnel)

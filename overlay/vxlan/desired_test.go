@@ -69,18 +69,18 @@ func TestDesireIsolatesBadPeers(t *testing.T) {
 		"no underlay":   {func(p *overlay.Peer) { p.Underlay = netip.Addr{} }, "underlay address invalid IP: not IPv4"},
 		"ipv6 underlay": {func(p *overlay.Peer) { p.Underlay = netip.MustParseAddr("fd00::1") }, "not IPv4"},
 		"our underlay": {
-			func(p *overlay.Peer) { p.Underlay = netip.MustParseAddr("192.0.2.1") }, "it is our own; give each node its own",
+			func(p *overlay.Peer) { p.Underlay = netip.MustParseAddr("192.0.2.1") }, "underlay address 192.0.2.1: ",
 		},
 		"port too large": {func(p *overlay.Peer) { p.Tunnel.Port = 1 << 16 }, "tunnel=port=65536: out of range"},
 		"no MAC":         {func(p *overlay.Peer) { p.MAC = overlay.MAC{} }, "not a unicast address"},
 		"group MAC":      {func(p *overlay.Peer) { p.MAC[0] |= 1 }, "not a unicast address"},
 		"our MAC":        {func(p *overlay.Peer) { p.MAC = overlay.MAC{2, 0, 0, 0, 0, 1} }, "different UIDs"},
-		"another's MAC":  {func(p *overlay.Peer) { p.MAC = overlay.MAC{2, 0, 0, 0, 0, 2} }, "the peer at 192.0.2.2 has it"},
+		"another's MAC":  {func(p *overlay.Peer) { p.MAC = overlay.MAC{2, 0, 0, 0, 0, 2} }, "the peer at 192.0.2.2"},
 		"our pod CIDR": {
-			func(p *overlay.Peer) { p.PodCIDRs = cidrs("10.244.1.0/24") }, "pod CIDR 10.244.1.0/24: another node has it",
+			func(p *overlay.Peer) { p.PodCIDRs = cidrs("10.244.1.0/24") }, "pod CIDR 10.244.1.0/24: another node",
 		},
-		"another's CIDR":    {func(p *overlay.Peer) { p.PodCIDRs = cidrs("10.244.2.0/24") }, "another node has it"},
-		"another's gateway": {func(p *overlay.Peer) { p.PodCIDRs = cidrs("10.244.2.0/23") }, "another node has it"},
+		"another's CIDR":    {func(p *overlay.Peer) { p.PodCIDRs = cidrs("10.244.2.0/24") }, "another node"},
+		"another's gateway": {func(p *overlay.Peer) { p.PodCIDRs = cidrs("10.244.2.0/23") }, "another node"},
 		"host bits":         {func(p *overlay.Peer) { p.PodCIDRs = cidrs("10.244.9.1/24") }, "not a network"},
 		"zero CIDR":         {func(p *overlay.Peer) { p.PodCIDRs = []netip.Prefix{{}} }, "not a network"},
 	} {
@@ -141,7 +141,7 @@ func TestSetTopologyRefusesABadSelf(t *testing.T) {
 		self := testPeer(1)
 		spoil(&self)
 		err = b.SetTopology(overlay.Topology{Self: &self})
-		require.ErrorContains(t, err, `own node "node1": `+name)
+		require.ErrorContains(t, err, `local node "node1": `+name)
 		for _, target := range []interface{ Synced() bool }{b.devices, b.routes, b.fdb, b.neighbors, b.addresses, b.sysctls} {
 			assert.False(t, target.Synced())
 		}

@@ -292,7 +292,7 @@ func (s devices) bringUp(conn netConn, link netlink.Link, want device) error {
 		return err
 	}
 
-	user := "a program of this node"
+	user := "a program on this node"
 	links, _ := conn.Links()
 	for _, l := range links {
 		if v, ok := l.(*netlink.Vxlan); ok && v.Port == want.Port && v.Index != link.Attrs().Index {

@@ -148,7 +148,7 @@ func TestForeignStateIsLeftAlone(t *testing.T) {
 		return strings.Contains(n.state(), "route ipv4 10.244.2.0/24 via 10.244.2.0")
 	})
 	n.eventually("error of the ipv6 route", func() bool { return strings.Contains(n.failing(), "fd00:10:244:2::/64") })
-	assert.Contains(t, n.failing(), "a route that is not ours has this destination and metric 1024")
+	assert.Contains(t, n.failing(), "this destination and metric 1024")
 	assert.Equal(t, before, foreign())
 	reach(n, f.nodes[1], 0)
 
@@ -182,7 +182,7 @@ func TestForeignRouteBesideOursIsNotReplaced(t *testing.T) {
 	all.Self = &self
 	require.NoError(t, n.backend.SetTopology(all))
 	n.eventually("error", func() bool { return strings.Contains(n.failing(), "10.244.2.0/24") })
-	assert.Contains(t, n.failing(), "not ours")
+	assert.Contains(t, n.failing(), "another program's")
 	assert.NotEmpty(t, n.Run("ip route show via 192.0.2.66"))
 }
 

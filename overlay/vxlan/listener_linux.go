@@ -155,7 +155,7 @@ func rename(conn netConn, l netlink.Link, name string) error {
 	if errors.Is(err, nl.ErrExists) {
 		return obstacleError(hostnet.Obstacle{
 			Code: codes.DeviceTaken, Subject: name, Key: "device", Value: name,
-			Reason: "another link has the name, which " + l.Attrs().Name + " needs while port or VNI change",
+			Reason: "another link has this name, which " + l.Attrs().Name + " needs during a change of port or VNI",
 			Fix:    "remove or rename that link",
 		})
 	}

@@ -206,7 +206,7 @@ func TestLoopbackWithoutRoutes(t *testing.T) {
 
 	b.peer.Path = overlay.Direct
 	require.NoError(t, a.backend.SetTopology(topology(a, b)))
-	a.eventually("refusal", func() bool { return strings.Contains(a.failing(), "is on the loopback or a dummy") })
+	a.eventually("refusal", func() bool { return strings.Contains(a.failing(), "loopback or dummy") })
 }
 
 // The kernel itself adds this route before Linux 5.14.

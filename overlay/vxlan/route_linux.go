@@ -153,7 +153,7 @@ func (s *routes) write(_ context.Context, writes []routeWrite) error {
 	for i := range writes {
 		switch w := &writes[i]; {
 		case w.Desired.Direct && on.offLink:
-			w.Err = fmt.Errorf("direct route to %v: the node's address is on the loopback or a dummy, "+
+			w.Err = fmt.Errorf("direct route to %v: the node's address is on a loopback or dummy interface, "+
 				"which does not lead to the peer; use the tunnel",
 				w.Key.prefix())
 		case w.Observed == nil:

@@ -347,6 +347,6 @@ func (k *kernel) learnedMTUFindings() reconcile.Findings {
 		Level: reconcile.Advisory, Code: codes.MTUTooLarge, Subject: peer,
 		Message: fmt.Sprintf("a router has reported an MTU of %d on the path to node %q, which limits the routes to its "+
 			"pods for about an hour", outer, peer),
-		Fix: fmt.Sprintf("if that recurs, widen the path or use mtu=%d", max(outer-overhead, hostnet.MinIPv6MTU)),
+		Fix: fmt.Sprintf("if that recurs, raise the path's MTU or use mtu=%d", max(outer-overhead, hostnet.MinIPv6MTU)),
 	}}
 }

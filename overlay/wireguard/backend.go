@@ -215,7 +215,7 @@ func (b *Backend) SetTopology(t overlay.Topology) error {
 	w.whole = false
 	if t.Self != nil {
 		if err := cmp.Or(checkAddress(t.Self.Underlay), checkPods(t.Self.PodCIDRs)); err != nil {
-			return fmt.Errorf("set topology: own node %q: %w", t.Self.Name, err)
+			return fmt.Errorf("set topology: local node %q: %w", t.Self.Name, err)
 		}
 		self = *t.Self
 		self.PodCIDRs = slices.Clone(self.PodCIDRs)
@@ -266,7 +266,7 @@ func (b *Backend) ChangePeers(c overlay.Change) error {
 	defer w.Unlock()
 
 	if !w.whole {
-		return errors.New("change peers: the last topology is missing or was not accepted whole; call SetTopology")
+		return errors.New("change peers: the last topology is missing or was not fully accepted; call SetTopology")
 	}
 
 	t, err := w.change(c)

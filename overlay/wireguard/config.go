@@ -120,7 +120,7 @@ func (c Config) Validate() error {
 
 	reason := names.NewInterface(c.Device)
 	if reason == "" && strings.HasPrefix(c.Device, "-") {
-		reason = "begins like an option"
+		reason = "begins with a dash"
 	}
 	refuse(reason != "", "device", fmt.Sprintf("%q", c.Device), reason,
 		"use up to 15 letters, digits, dots, dashes and underscores")
@@ -132,13 +132,13 @@ func (c Config) Validate() error {
 		"not an MTU that IPv6 and WireGuard can use",
 		fmt.Sprintf("use %d to %d, or 0 to follow the underlay", hostnet.MinIPv6MTU, 65535-overhead6))
 	for _, p := range c.PodRanges {
-		refuse(!isNetwork(p) || p.Bits() == 0, "podRanges", p, "not a range for pods",
+		refuse(!isNetwork(p) || p.Bits() == 0, "podRanges", p, "not a valid pod range",
 			"write a network address and a length, such as 10.244.0.0/16")
 	}
 	refuse(c.Keepalive < 0 || c.Keepalive%time.Second != 0 || c.Keepalive > 65535*time.Second, "keepalive", c.Keepalive,
-		"not an interval of WireGuard", "use 1 to 65535 whole seconds, or 0 for the default")
+		"not a valid WireGuard keepalive interval", "use 1 to 65535 whole seconds, or 0 for the default")
 	refuse(c.RouteProtocol < 5 || c.RouteProtocol > 255, "routeProtocol", c.RouteProtocol,
-		"not a protocol that can mark our routes", "use 5 to 255; the kernel and the administrator use the lower ones")
+		"not a usable route protocol number", "use 5 to 255; the kernel and the administrator use the lower ones")
 	refuse(len(c.Network) > 200 || strings.ContainsFunc(c.Network, unicode.IsControl), "network",
 		fmt.Sprintf("%q", c.Network), "does not fit into the alias of a link", "use up to 200 printable bytes")
 

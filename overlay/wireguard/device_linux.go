@@ -256,7 +256,7 @@ func (k *kernel) checkSupport(c *hostnet.Conn) error {
 	if _, err := exec.LookPath(k.config.Userspace); err != nil {
 		return obstacleError(hostnet.Obstacle{
 			Code: codes.WireGuardUnavailable, Subject: k.config.Userspace,
-			Key: "userspace", Value: k.config.Userspace, Reason: "not an executable", Fix: "give the path of wireguard-go",
+			Key: "userspace", Value: k.config.Userspace, Reason: "not an executable", Fix: "set it to the path of wireguard-go",
 		})
 	}
 	return nil
@@ -272,7 +272,7 @@ func (k *kernel) tryPort(c *hostnet.Conn) error {
 	if !c.PortInUse("udp", k.config.Port) {
 		return nil
 	}
-	const user = "a program or another tunnel of this node"
+	const user = "a program or another tunnel on this node"
 	return obstacleError(hostnet.PortTaken(k.config.Port, user, "stop it, or use another port"))
 }
 

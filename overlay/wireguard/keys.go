@@ -129,7 +129,7 @@ func makeSecret(path string) error {
 
 	key, err := wgtypes.GeneratePrivateKey()
 	if err != nil {
-		return fmt.Errorf("make key: %w", err)
+		return fmt.Errorf("generate key: %w", err)
 	}
 	return storeSecret(path, secret{key: &key})
 }

@@ -127,7 +127,7 @@ func (x *peerIndex) check(p overlay.Peer) error {
 	}
 	for _, cidr := range p.PodCIDRs {
 		if x.pods.Owner(cidr) != "" {
-			return fmt.Errorf("pod CIDR %v: another node has it; give each node its own", cidr)
+			return fmt.Errorf("pod CIDR %v: another node already uses it; give each node its own", cidr)
 		}
 	}
 	return nil
@@ -135,7 +135,8 @@ func (x *peerIndex) check(p overlay.Peer) error {
 
 func checkAddress(a netip.Addr) error {
 	if !a.IsValid() || a.Is4In6() || a.Zone() != "" {
-		return fmt.Errorf("address %v: not a plain IPv4 or IPv6 address; give the node one without a zone or a mapping", a)
+		return fmt.Errorf(
+			"address %v: not a plain IPv4 or IPv6 address; give the node one that has no zone and is not IPv4-mapped", a)
 	}
 	return nil
 }
@@ -143,7 +144,7 @@ func checkAddress(a netip.Addr) error {
 func checkPods(cidrs []netip.Prefix) error {
 	for _, cidr := range cidrs {
 		if !isNetwork(cidr) {
-			return fmt.Errorf("pod CIDR %v: not a network; clear the bits beyond its length", cidr)
+			return fmt.Errorf("pod CIDR %v: not a network address; clear its host bits", cidr)
 		}
 	}
 	return nil
@@ -223,7 +224,7 @@ func (x *peerIndex) assignKey(key wgtypes.Key) {
 			continue
 		}
 		x.noteProblem(x.node(name), DuplicateKey, PublicKeyData, winner.Name,
-			fmt.Sprintf("the older node %q has the same; rotate the key of %q", winner.Name, name))
+			fmt.Sprintf("the older node %q has the same key; rotate the key of %q", winner.Name, name))
 	}
 
 	if !slices.Contains(claimants, x.self.Name) { // a device cannot be its own peer
@@ -285,7 +286,7 @@ func (x *peerIndex) endpoint(p overlay.Peer) netip.AddrPort {
 	if oldest.Name != p.Name {
 		x.problems[p.Name] = overlay.Problem{
 			Node: p.Name, Kind: NoEndpoint, Value: at.String(), Other: oldest.Name,
-			Message: fmt.Sprintf("node %q: endpoint %q: the older node %q has the same; "+
+			Message: fmt.Sprintf("node %q: endpoint %q: the older node %q has the same endpoint; "+
 				"give each node behind the address a port of its own, and forward it", p.Name, at, oldest.Name),
 		}
 		return netip.AddrPort{}

@@ -47,7 +47,7 @@ func TestKeyGoesToTheOlderNode(t *testing.T) {
 	r := indexOf(t, sample(5, 1), sample(4, 7), timeless, sample(3, 7))
 	assert.Equal(t, "n3", r.peers[wgtypes.Key{7}].Node)
 	assert.Equal(t, []string{"n1 duplicate-key n3", "n4 duplicate-key n3"}, r.kinds())
-	assert.Equal(t, `node "n4": publicKey "BwAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAA=": the older node "n3" has the same; `+
+	assert.Equal(t, `node "n4": publicKey "BwAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAA=": the older node "n3" has the same key; `+
 		`rotate the key of "n4"`, r.problems["n4"].Message)
 
 	_, err := r.change(overlay.Change{Removed: []overlay.Peer{sample(3, 7)}})
@@ -133,10 +133,10 @@ func TestInvalidPeersAreNamed(t *testing.T) {
 	thief.PodCIDRs, sloppy.PodCIDRs = self.PodCIDRs, []netip.Prefix{netip.MustParsePrefix("10.1.3.1/24")}
 	require.ErrorContains(t, b.ChangePeers(overlay.Change{}), "call SetTopology")
 	err = b.SetTopology(overlay.Topology{Self: &self, Peers: []overlay.Peer{thief, sloppy, sample(4, 4)}})
-	assert.ErrorContains(t, err, `peer "n2": pod CIDR 10.1.1.0/24: another node has it`)
+	assert.ErrorContains(t, err, `peer "n2": pod CIDR 10.1.1.0/24: another node`)
 	assert.ErrorContains(t, err, `peer "n3": pod CIDR 10.1.3.1/24: not a network`)
 	assert.Len(t, b.wanted.peers, 1)
-	assert.ErrorContains(t, b.SetTopology(overlay.Topology{Self: &overlay.Peer{Name: "x"}}), `own node "x": address`)
+	assert.ErrorContains(t, b.SetTopology(overlay.Topology{Self: &overlay.Peer{Name: "x"}}), `local node "x": address`)
 }
 
 func TestValidate(t *testing.T) {

@@ -79,14 +79,14 @@ func (s *silences) unanswered() map[wgtypes.Key]bool {
 }
 
 func noHandshake(p peer) overlay.Problem {
-	fix := "it can dial this node"
+	fix := "it can reach this node"
 	if p.Endpoint.IsValid() {
-		fix = fmt.Sprintf("firewalls pass UDP to %v", p.Endpoint)
+		fix = fmt.Sprintf("firewalls allow UDP to %v", p.Endpoint)
 	}
 
 	return overlay.Problem{
 		Node: p.Node, Kind: NoHandshake,
 		Message: fmt.Sprintf("node %q: does not answer handshakes, so packets for its pods are lost; "+
-			"see whether it is up and has this node's key, and whether %s", p.Node, fix),
+			"check that it is up and has this node's key, and that %s", p.Node, fix),
 	}
 }

@@ -182,8 +182,9 @@ func (x *peerIndex) findings() (found reconcile.Findings) {
 		if x.containsNodeIP(cidr) {
 			found = append(found, reconcile.Finding{
 				Code: codes.UnguardedPodRange, Subject: cidr.String(),
-				Message: fmt.Sprintf("pod range %v: contains the address of this node, so it is not guarded", cidr),
-				Fix:     "name only ranges of pods",
+				Message: fmt.Sprintf(
+					"pod range %v: contains the address of this node, so unencrypted packets to it are not blocked", cidr),
+				Fix: "list only ranges that contain nothing but pods",
 			})
 		}
 	}

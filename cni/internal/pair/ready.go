@@ -12,6 +12,7 @@ import (
 
 	"github.com/cnikit/cnikit/cni"
 	"github.com/cnikit/cnikit/cni/netif"
+	"github.com/cnikit/cnikit/internal/advice"
 	"github.com/cnikit/cnikit/internal/document"
 )
 
@@ -41,8 +42,9 @@ func (c Config) ValidateReady() error {
 	underRun := path.Clean(c.ReadyFile) == c.ReadyFile && strings.HasPrefix(c.ReadyFile, readyDir)
 	if c.ReadyFile != "" && !underRun {
 		return &cni.FieldError{
-			Key: "readyFile", Value: c.ReadyFile, Reason: "is not a plain path of a file under /run, which a reboot empties",
-			Fix: "use one such as /run/cnikit/status.json, or leave it out",
+			Key: "readyFile", Value: c.ReadyFile,
+			Reason: "must be a clean path to a file under /run, so that a reboot removes the file",
+			Fix:    "use one such as /run/cnikit/status.json, or omit it",
 		}
 	}
 
@@ -51,12 +53,13 @@ func (c Config) ValidateReady() error {
 	}
 	if err := netif.CheckName(c.TunnelDevice); err != nil {
 		return &cni.FieldError{Key: "tunnelDevice", Value: c.TunnelDevice, Reason: err.Error(),
-			Fix: "use the name of the interface to other nodes, or leave it out"}
+			Fix: "use the name of the interface to other nodes, or omit it"}
 	}
 	if c.TunnelDevice == c.Bridge {
 		return &cni.FieldError{
-			Key: "tunnelDevice", Value: c.TunnelDevice, Reason: "is the bridge, which is not there before the first container",
-			Fix: "use the name of the interface to other nodes, or leave it out",
+			Key: "tunnelDevice", Value: c.TunnelDevice,
+			Reason: "is the bridge, which does not exist until the first container starts",
+			Fix:    "use the name of the interface to other nodes, or omit it",
 		}
 	}
 	return nil
@@ -86,12 +89,12 @@ func (a *Attachment) readyReport() (r report, _ error) {
 func (r *report) load(file string) error {
 	data, err := readReport(file)
 	if errors.Is(err, os.ErrNotExist) {
-		return fmt.Errorf("the node agent has not reported yet: %s does not exist; "+
-			"see whether the agent runs on this node, and its log; if it was uninstalled, install it again or remove its "+
-			"network (with cnikit's chart: uninstall=true, see docs/run/uninstall.md)", file)
+		return fmt.Errorf("the node agent has not reported yet: %s does not exist; check that the agent runs on this node, "+
+			"and read its log; if it was uninstalled, reinstall it or remove its network (with cnikit's chart: "+
+			"uninstall=true, see "+advice.RepoURL+"docs/run/uninstall.md)", file)
 	}
 	if err != nil {
-		return fmt.Errorf("the node agent's report cannot be read: %w; see whether the agent writes to that path", err)
+		return fmt.Errorf("the node agent's report cannot be read: %w; check that the agent writes to that path", err)
 	}
 
 	if err := document.Unmarshal(data, r); err != nil {
@@ -110,7 +113,8 @@ func (r *report) load(file string) error {
 }
 
 func malformedReportError(file, reason string) error {
-	return fmt.Errorf(`the node agent's report %s is not a JSON object with "ready" and "reason": %s; see whether the agent writes to that path, and its log`, file, reason)
+	return fmt.Errorf(`the node agent's report %s is not a JSON object with "ready" and "reason": %s; `+
+		"check that the agent writes to that path, and read its log", file, reason)
 }
 
 // readReport does not block on a named pipe, and reads at most maxReport bytes.
@@ -146,13 +150,13 @@ func checkTunnel(node *netif.Namespace, name string) error {
 	link, err := node.Link(name)
 	switch {
 	case errors.Is(err, netif.ErrNotFound):
-		return fmt.Errorf("the tunnel device %s does not exist, so that containers reach no other node; "+
-			"the node agent makes it: see whether the agent runs on this node, and its log", name)
+		return fmt.Errorf("the tunnel device %s does not exist, so containers cannot reach other nodes; "+
+			"the node agent creates it, so check that the agent runs on this node, and read its log", name)
 	case err != nil:
 		return err
 	case !link.Up:
-		return fmt.Errorf("the tunnel device %s is down, so that containers reach no other node; "+
-			"switch it on (ip link set %s up), or see whether the node agent, which does so, runs on this node", name, name)
+		return fmt.Errorf("the tunnel device %s is down, so containers cannot reach other nodes; "+
+			"run ip link set %s up, or check that the node agent, which brings it up, runs on this node", name, name)
 	}
 	return nil
 }

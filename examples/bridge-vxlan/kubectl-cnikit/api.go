@@ -50,7 +50,7 @@ func (a *api) connect(o *options) (err error) {
 	loader := clientcmd.NewNonInteractiveDeferredLoadingClientConfig(rules, &o.overrides)
 	a.config, err = loader.ClientConfig()
 	if clientcmd.IsEmptyConfig(err) {
-		return fmt.Errorf("kubeconfig %s: is missing or selects no cluster; name another in KUBECONFIG or --kubeconfig",
+		return fmt.Errorf("kubeconfig %s: is missing or selects no cluster; choose another with KUBECONFIG or --kubeconfig",
 			strings.Join(rules.GetLoadingPrecedence(), ", "))
 	}
 	if err != nil {

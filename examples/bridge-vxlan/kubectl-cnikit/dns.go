@@ -31,11 +31,7 @@ func (r *report) judgeDNS(servers []corev1.Pod) (usable bool) {
 	usable = anyReady
 	for _, pod := range servers {
 		if !anyReady {
-			r.add(pod.Spec.NodeName, finding{
-				Level: levelNotReady, Code: codeDNSUnavailable,
-				Message: fmt.Sprintf("no DNS pod is ready: pod %s/%s: %s", pod.Namespace, pod.Name, podTrouble(&pod)),
-				Fix:     "read the pod's Events and log; it becomes ready only once it reaches the API server",
-			})
+			r.add(pod.Spec.NodeName, unreadyDNSFinding(&pod))
 		}
 
 		if n := findNode(r.Nodes, pod.Spec.NodeName); n != nil && n.isStranded(&pod) {
@@ -44,6 +40,22 @@ func (r *report) judgeDNS(servers []corev1.Pod) (usable bool) {
 		}
 	}
 	return usable
+}
+
+// unreadyDNSFinding describes one of the DNS pods when none of them is ready.
+func unreadyDNSFinding(pod *corev1.Pod) finding {
+	trouble := podTrouble(pod)
+	fix := "read the pod's Events and log; it becomes ready only once it reaches the API server"
+	if pod.Spec.NodeName == "" {
+		trouble = "not scheduled to a node (" + trouble + ")"
+		fix = fmt.Sprintf("check that a node is ready and schedulable; kubectl -n %s describe pod %s shows the "+
+			"scheduler's reason", pod.Namespace, pod.Name)
+	}
+
+	return finding{
+		Level: levelNotReady, Code: codeDNSUnavailable, Fix: fix,
+		Message: fmt.Sprintf("no DNS pod is ready: pod %s/%s: %s", pod.Namespace, pod.Name, trouble),
+	}
 }
 
 // awaitDNS returns the DNS pods. It waits for a ready one, because after an installation they start late.
@@ -74,9 +86,9 @@ func (t *testbed) tryDNS(ctx context.Context) error {
 	case len(servers) == 0:
 		t.report.skip("DNS, because no pod in %s has the label %s=%s", dnsNamespace, dnsLabel, dnsApp)
 	case !usable:
-		t.report.skip("DNS, because its pods have a fault")
+		t.report.skip("DNS, because the DNS pods are unhealthy")
 	case t.report.anyProbeFailed():
-		t.report.skip("DNS, because it needs the paths that have failed")
+		t.report.skip("DNS, because it depends on the probes that failed")
 	default:
 		t.tryLookups(ctx, filter(servers, servesDNS))
 	}

@@ -27,6 +27,8 @@ func TestUnscheduledDNSPodBlamesNoNode(t *testing.T) {
 	code, stdout, _ := c.run(t.Context(), t, "status")
 	assert.Equal(t, exitFault, code)
 	assert.Regexp(t, `(?s)dns-unavailable on the cluster.*\n  no DNS pod.*Pending.*Faulty: see above`, stdout)
+	assert.Contains(t, stdout, "describe pod "+c.dns[0].Name)
+	assert.NotContains(t, stdout, "API server", "a pod that has not started cannot have failed to reach it")
 }
 
 func TestDNSMayStartLate(t *testing.T) {

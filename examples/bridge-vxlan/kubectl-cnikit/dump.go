@@ -100,7 +100,7 @@ func (p *plugin) dump(ctx context.Context) (int, error) {
 	name := cmp.Or(p.file, time.Now().UTC().Format("cnikit-dump-20060102-150405.tar.gz"))
 	file, err := os.OpenFile(name, os.O_WRONLY|os.O_CREATE|os.O_EXCL, 0o600)
 	if err != nil {
-		return 0, fmt.Errorf("%w; name a new file with --file", err)
+		return 0, fmt.Errorf("%w; choose a new file with --file", err)
 	}
 
 	compressed := gzip.NewWriter(file)
@@ -117,7 +117,7 @@ func (p *plugin) dump(ctx context.Context) (int, error) {
 	for _, text := range skipped {
 		g.line("Skipped: %s", text)
 	}
-	g.line("Wrote %s. It has the names and addresses of nodes and pods, so read it before you share it.", name)
+	g.line("Wrote %s. It contains the names and addresses of nodes and pods, so read it before you share it.", name)
 	_, err = fmt.Fprint(p.stdout, g.String())
 	return exitOK, err
 }
@@ -136,7 +136,7 @@ func (p *plugin) collect(ctx context.Context, a *archive) (skipped []string, err
 	p.say("Collecting checks and logs")
 	eachAtMost(ctx, checkConcurrency, nodes, func(n *node) {
 		if err := p.collectNode(ctx, a, n); err != nil {
-			r.skip("a part of %s: %v", n.Name, err)
+			r.skip("some data from %s: %v", n.Name, err)
 		}
 	})
 

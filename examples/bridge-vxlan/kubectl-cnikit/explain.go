@@ -91,7 +91,7 @@ func (p *plugin) askEnd(
 	}
 	n := findNode(nodes, name)
 	if n == nil || !n.reachable() {
-		return e, nil, errors.New("it does not run, or the node is not selected")
+		return e, nil, errors.New("it is not running, or the node is not selected")
 	}
 
 	e, err = p.explanation(ctx, n, p.namespace, args...)

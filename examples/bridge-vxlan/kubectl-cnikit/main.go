@@ -86,8 +86,8 @@ func (o *options) flags() *pflag.FlagSet {
 
 	f.StringVar(&o.image, "image", "", "test: image whose entrypoint is an agent (default: the agent's own)")
 	f.BoolVar(&o.copyPullSecrets, "copy-pull-secrets", false, "test: copy the agents' pull secrets for the test pods")
-	f.BoolVar(&o.firstPolicy, "first-policy", false, "test: try a NetworkPolicy even if it is the cluster's first;\n"+
-		"that turns on anti-spoofing, which cuts off pods that route for others")
+	f.BoolVar(&o.firstPolicy, "first-policy", false, "test: try a NetworkPolicy even if it is the cluster's "+
+		"first;\nthat turns on anti-spoofing, which cuts off router pods such as VPN gateways")
 	f.BoolVar(&o.skipServices, "skip-services", false, "test: omit Services and DNS, for a cluster without kube-proxy")
 	f.BoolVar(&o.runCheck, "check", false, "status: also run the agents' check, which pings other nodes")
 	f.StringVar(&o.file, "file", "", "dump: `path` of the new archive (default cnikit-dump-TIME.tar.gz)")
@@ -98,13 +98,13 @@ func (o *options) flags() *pflag.FlagSet {
 func (o *options) validate() error {
 	switch {
 	case o.output != "" && o.output != "json":
-		return fmt.Errorf("--output=%q: is not known; use json, or leave it out", o.output)
+		return fmt.Errorf("--output=%q: is not known; use json, or omit it", o.output)
 	case o.maxNodes < 2:
-		return fmt.Errorf("--max-nodes=%d: leaves no pair of nodes; use 2 or more", o.maxNodes)
+		return fmt.Errorf("--max-nodes=%d: is too few to test traffic between nodes; use 2 or more", o.maxNodes)
 	case o.timeout <= 0:
 		return fmt.Errorf("--timeout=%v: is not positive; use a duration such as 30s", o.timeout)
 	case strings.TrimSpace(o.selector) == "":
-		return errors.New("--selector: is empty; give the labels of the agents' pods")
+		return errors.New("--selector: is empty; set it to the labels of the agents' pods")
 	}
 	return nil
 }
@@ -117,7 +117,7 @@ func misplacedFlag(f *pflag.FlagSet, command string) (err error) {
 	}
 	f.Visit(func(given *pflag.Flag) {
 		if owner, ok := owners[given.Name]; ok && owner != command {
-			err = fmt.Errorf("--%s: belongs to %s, not to %s; leave it out", given.Name, owner, command)
+			err = fmt.Errorf("--%s: applies only to %s, not to %s; omit it", given.Name, owner, command)
 		}
 	})
 	return err
@@ -181,7 +181,7 @@ func (p *plugin) dispatch(ctx context.Context, args []string) (int, error) {
 	case name == "explain" && f.NArg() != 4:
 		return 0, errors.New("explain: needs FROM, TO and PORT, such as shop/web shop/db 5432")
 	case name != "explain" && f.NArg() > 1:
-		return 0, fmt.Errorf("argument %q: is one too many; to name nodes, use --nodes", f.Arg(1))
+		return 0, fmt.Errorf("argument %q: is unexpected; to select nodes, use --nodes", f.Arg(1))
 	case name != "explain":
 		p.agentNamespace = cmp.Or(p.agentNamespace, p.overrides.Context.Namespace)
 	}

@@ -40,8 +40,8 @@ func (p *plugin) nodeList(ctx context.Context) ([]*node, error) {
 		return nil, err
 	}
 	if len(pods) == 0 {
-		return nil, fmt.Errorf("no pod in namespace %s has the labels %s; install the network, or give --agent-namespace "+
-			"and --selector", p.agentNamespace, p.selector)
+		return nil, fmt.Errorf("no pod in namespace %s has the labels %s; "+
+			"install the network, or set --agent-namespace and --selector", p.agentNamespace, p.selector)
 	}
 
 	agents := map[string]*corev1.Pod{}
@@ -145,7 +145,7 @@ func (n *node) executable() string {
 func (p *plugin) execAgent(ctx context.Context, n *node, command string, args ...string) (output, error) {
 	sharesPIDs := n.pod.Spec.ShareProcessNamespace != nil && *n.pod.Spec.ShareProcessNamespace
 	if (n.pod.Spec.HostPID || sharesPIDs) && n.executable() == entrypoint {
-		return output{}, errors.New("process 1 is not the agent; name its executable in the container's command")
+		return output{}, errors.New("PID 1 is not the agent; set the container's command to the agent's executable")
 	}
 
 	line := []string{command}

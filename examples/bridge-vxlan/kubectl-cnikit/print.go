@@ -22,6 +22,9 @@ const (
 	maxColumns  = 12
 )
 
+// repoURL goes before the path of a page in a message.
+const repoURL = "https://github.com/cnikit/cnikit/blob/main/"
+
 // These are ANSI color codes.
 const (
 	red    = 31
@@ -151,7 +154,7 @@ func (r *report) text(color bool) string {
 	case len(r.Suspects) > 0:
 		g.heading(red, "Faulty:", "the failures point to %s.", abbreviate(r.Suspects))
 		if len(r.faultyNodes()) == 0 {
-			g.line("No agent knows the cause; look up the symptom in docs/run/troubleshooting.md.")
+			g.line("No agent knows the cause; look up the symptom in " + repoURL + "docs/run/troubleshooting.md")
 		}
 	case r.Result == "faulty":
 		g.heading(red, "Faulty:", "see %s.", cmp.Or(abbreviate(slices.Sorted(maps.Keys(r.faultyNodes()))), "above"))
@@ -188,7 +191,11 @@ func tally(nodes []*node, value func(*node) string) string {
 	values := slices.Sorted(maps.Keys(counts))
 	if len(values) > 1 {
 		for i, v := range values {
-			values[i] = fmt.Sprintf("%s (%d)", v, counts[v])
+			unit := "nodes"
+			if counts[v] == 1 {
+				unit = "node"
+			}
+			values[i] = fmt.Sprintf("%s (%d %s)", v, counts[v], unit)
 		}
 	}
 	return cmp.Or(abbreviate(values), "unknown")

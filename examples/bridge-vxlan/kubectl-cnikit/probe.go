@@ -110,7 +110,7 @@ func (r echoResult) failure() string {
 	if r.Connected {
 		return r.Error
 	}
-	return cmp.Or(r.Error, "echo has printed no result")
+	return cmp.Or(r.Error, "the agent's echo command printed no result")
 }
 
 // targets returns the keys of echo's results: the name that it looks up, or the addresses that it connects to.
@@ -170,7 +170,7 @@ func (t *testbed) try(ctx context.Context, probes []*probe, patience time.Durati
 			one.Error, one.Skipped = "", ""
 			switch {
 			case refused && one.Kind == kindAPI:
-				one.Skipped = "the image's echo lacks -api; give a newer one with --image"
+				one.Skipped = "the image's echo command has no -api flag; set --image to a newer image"
 				one.optional = true
 			case err != nil:
 				one.Skipped = err.Error()

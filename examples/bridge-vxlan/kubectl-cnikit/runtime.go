@@ -18,14 +18,15 @@ func (n *node) notReadyFix() string {
 
 	switch {
 	case !strings.Contains(message, "networkready=false"):
-		return "the kubelet does not blame the pod network; check the machine, its container runtime and the kubelet's log"
+		return "the kubelet reports no network problem; check the machine, its container runtime and the kubelet's log"
 	case lacksConflist && n.agentReady():
 		runtime, _, _ := strings.Cut(n.object.Status.NodeInfo.ContainerRuntimeVersion, ":")
 		return "the agent has written the conflist, but the runtime has not loaded it; if this lasts, restart " +
 			cmp.Or(runtime, "the runtime") + " on the node, because it stops watching a directory that was deleted; " +
 			"if it reads another directory, set the Helm value directories.conflists"
 	}
-	return cmp.Or(n.pluginDirectoryFix(n.condition().Message), "see docs/run/troubleshooting.md#a-node-is-not-ready")
+	return cmp.Or(n.pluginDirectoryFix(n.condition().Message),
+		"see "+repoURL+"docs/run/troubleshooting.md#a-node-is-not-ready")
 }
 
 // pluginDirectoryFix returns the Helm value to set if a message shows that the runtime looks for plugins only in

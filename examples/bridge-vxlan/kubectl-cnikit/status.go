@@ -93,7 +93,7 @@ func (p *plugin) surveyNodes(ctx context.Context) (*report, error) {
 		r.skip("pods that cannot start: %v", err)
 	}
 	if old := filter(nodes, func(n *node) bool { return n.old }); len(old) > 0 {
-		r.skip("codes of findings on %s: the agent is too old", abbreviate(names(old)))
+		r.skip("finding codes on %s: the agent is too old", abbreviate(names(old)))
 	}
 	return r, ctx.Err()
 }
@@ -242,7 +242,7 @@ func (p *plugin) findStuckPods(ctx context.Context, r *report, namespace string)
 
 	level, withoutEvent := levelWarning, ""
 	if namespace != "" {
-		level, withoutEvent = levelNotReady, "has got no IP"
+		level, withoutEvent = levelNotReady, "has no IP"
 	}
 
 	slices.SortFunc(events, func(a, b corev1.Event) int { return a.LastTimestamp.Compare(b.LastTimestamp.Time) })
@@ -266,7 +266,7 @@ func (p *plugin) findStuckPods(ctx context.Context, r *report, namespace string)
 		fix := findNode(r.Nodes, name).pluginDirectoryFix(message)
 		r.add(name, finding{
 			Level: level, Code: codePodNotStarted, Message: message,
-			Fix: cmp.Or(fix, "see docs/run/troubleshooting.md#a-pod-does-not-start"),
+			Fix: cmp.Or(fix, "see "+repoURL+"docs/run/troubleshooting.md#a-pod-does-not-start"),
 		})
 	}
 	return err

@@ -164,6 +164,14 @@ func TestTextFromTheClusterIsEscaped(t *testing.T) {
 	}
 }
 
+func TestTallyCountsNodes(t *testing.T) {
+	var nodes []*node
+	for _, version := range []string{"v1", "v2", "v2"} {
+		nodes = append(nodes, &node{Version: version, answered: true})
+	}
+	assert.Equal(t, "v1 (1 node), v2 (2 nodes)", tally(nodes, func(n *node) string { return n.Version }))
+}
+
 func TestOldAgents(t *testing.T) {
 	status, check := testdata(t, "4992cb1f42-status.json"), testdata(t, "4992cb1f42-check.txt")
 	c := newCluster(2)
@@ -236,7 +244,7 @@ func TestBadCommandLines(t *testing.T) {
 		"-n a": "is not known", "stat": `"stat"`, "status node1": "--nodes", "explain a b": "PORT", "test --bad": "--bad",
 		"status -o yaml": "yaml", "test --max-nodes=0": "--max-nodes", "test --timeout=0": "--timeout",
 		"status --selector=": "--selector", "status --nodes=node1,node9": "node9",
-		"status --file x": "--file: belongs to dump", "test --check": "--check: belongs to status",
+		"status --file x": "--file: applies only to dump", "test --check": "--check: applies only to status",
 	} {
 		code, stdout, stderr := newCluster(1).run(t.Context(), t, strings.Fields(line)...)
 		assert.Equal(t, exitUnknown, code, line)

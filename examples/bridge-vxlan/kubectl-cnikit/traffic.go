@@ -72,12 +72,12 @@ func (p *plugin) testNodes(r *report) (chosen, old []*node) {
 
 	cordoned := func(n *node) bool { return n.object.Spec.Unschedulable }
 	if len(p.nodes) == 0 && len(filter(nodes, cordoned)) < len(nodes) { // a test pod would hold up a drain
-		omit(r.skip, "the node is cordoned; to include it, name it in --nodes", cordoned)
+		omit(r.skip, "the node is cordoned; to include it, list it in --nodes", cordoned)
 	}
 
 	tooOld := func(n *node) bool { return n.old && p.image == "" }
 	old = filter(nodes, tooOld)
-	omit(r.miss, "the agent's image lacks the command echo; give a newer one with --image", tooOld)
+	omit(r.miss, "the agent's image has no echo command; set --image to a newer image", tooOld)
 
 	return p.sample(r, nodes, "pods"), old
 }
@@ -211,8 +211,8 @@ func (t *testbed) tryAPI(ctx context.Context) {
 			t.report.add(one.From, finding{
 				Level: levelNotReady, Code: codePodToAPIFails,
 				Message: "pods cannot reach the API server through the Service kubernetes: " + one.Error,
-				Fix: "let the firewalls of this node and the control plane pass pods' traffic to that Service's endpoints; " +
-					"without masquerading, these also need routes to the Pod CIDRs",
+				Fix: "allow traffic from pods to that Service's endpoints in the firewalls of this node and the control plane; " +
+					"without masquerading, the endpoints also need routes to the Pod CIDRs",
 			})
 		}
 	})

@@ -76,7 +76,7 @@ func TestAFailureWithoutAFindingHasANextStep(t *testing.T) {
 	c.network = cut("node2", echoResult{Error: "i/o timeout"})
 	code, stdout, _ := c.run(t.Context(), t, "test")
 	assert.Equal(t, exitFault, code)
-	assert.Contains(t, stdout, "point to node2.\nNo agent knows the cause; look up the symptom in docs/run/")
+	assert.Contains(t, stdout, "point to node2.\nNo agent knows the cause; look up the symptom in "+repoURL)
 }
 
 func TestEachKindOfProbeFindsItsFault(t *testing.T) {

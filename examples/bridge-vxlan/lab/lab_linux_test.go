@@ -220,7 +220,7 @@ func testKept(t *testing.T, bin string) {
 	require.Contains(t, string(out), "passed: node1-pod1/eth0")
 
 	require.Equal(t, exitCannotRun, r.run(t, noHook), "%s", r.output())
-	require.Contains(t, r.output(), "is up, -keep left it")
+	require.Contains(t, r.output(), "still up")
 
 	require.Equal(t, exitOK, r.run(t, noHook, "-down"), "%s", r.output())
 	require.Contains(t, r.output(), "removed 5 namespaces, 2 processes")

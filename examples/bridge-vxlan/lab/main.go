@@ -68,7 +68,7 @@ func run(ctx context.Context, args []string, stdout, stderr io.Writer, before ho
 		return l.clean("down")
 	}
 	if _, err := os.Stat(opts.keptFile()); err == nil {
-		fmt.Fprintf(stderr, "cnikit-lab: lab %q is up, -keep left it; take it down with: %s\n",
+		fmt.Fprintf(stderr, "cnikit-lab: lab %q is still up from a run with -keep; take it down with: %s\n",
 			opts.name, opts.downCommand())
 		return exitCannotRun
 	}
@@ -128,7 +128,7 @@ func parseOptions(args []string, stderr io.Writer) (options, error) {
 	f.StringVar(&o.bin, "bin", "", "`directory` with the executables (default: the directory of this program)")
 	f.BoolVar(&o.keep, "keep", false, "leave the cluster up and print how to look around and how to take it down")
 	f.BoolVar(&o.down, "down", false,
-		"take down a lab that was kept or killed; ends everything that runs in its namespaces")
+		"take down a lab that was kept or killed; stops everything that runs in its namespaces")
 
 	if err := f.Parse(args); err != nil {
 		return o, err
@@ -172,7 +172,7 @@ func (o options) checkRequirements(ctx context.Context) error {
 		return fmt.Errorf("needs Linux, this is %s", runtime.GOOS)
 	}
 	if os.Geteuid() != 0 {
-		return errors.New("needs root, to make network namespaces and mount them")
+		return errors.New("needs root to create and mount network namespaces")
 	}
 	if o.down {
 		return nil
@@ -185,7 +185,8 @@ func (o options) checkRequirements(ctx context.Context) error {
 	}
 	for _, program := range []string{"cnikit-agent", "cnikit-bridge", "cnikit-ipam"} {
 		if _, err := exec.LookPath(filepath.Join(o.bin, program)); err != nil {
-			return fmt.Errorf("needs the program %s in %s: build it with \"make build\", or use -bin", program, o.bin)
+			return fmt.Errorf(`needs the program %s in %s: set -bin to its directory, or run "make build" in a clone`,
+				program, o.bin)
 		}
 	}
 
@@ -227,14 +228,14 @@ func lockDir(dir string) (unlock func(), err error) {
 	for {
 		// Another lab may remove the parent directory as it exits. Open then fails too, and we try again.
 		if err := os.MkdirAll(dir, 0o755); err != nil && !errors.Is(err, fs.ErrNotExist) {
-			return nil, fmt.Errorf("make the directory of the lab: %w", err)
+			return nil, fmt.Errorf("create the lab's directory: %w", err)
 		}
 		f, err := os.Open(dir)
 		if errors.Is(err, fs.ErrNotExist) {
 			continue // another lab has just ended
 		}
 		if err != nil {
-			return nil, fmt.Errorf("open the directory of the lab: %w", err)
+			return nil, fmt.Errorf("open the lab's directory: %w", err)
 		}
 
 		if err := flock(f); err != nil {

@@ -384,7 +384,7 @@ func (n *node) makeKey(ctx context.Context) error {
 	cmd.Stderr = n.log
 	key, err := cmd.Output()
 	if err != nil {
-		return fmt.Errorf("make the key of %s: %w", n.Name, err)
+		return fmt.Errorf("create the key of %s: %w", n.Name, err)
 	}
 
 	n.Data = map[string]string{wireguard.PublicKeyData: strings.TrimSpace(string(key))}

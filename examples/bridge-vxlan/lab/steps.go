@@ -30,7 +30,7 @@ func (l *lab) steps() []step {
 		{"restart", "two agents are killed with -9 and started again, while traffic flows", l.restartAgents},
 		{"join", "a new node", l.joinNode},
 		{"extension", "another program's eBPF hooks count and drop packets on the new node", l.hostExtension},
-		{"leave", "the new node goes again", l.leaveNode},
+		{"leave", "the new node leaves", l.leaveNode},
 	}
 	if l.keep {
 		return steps
@@ -128,7 +128,7 @@ func (l *lab) measureMTU(ctx context.Context) error {
 		}
 	}
 
-	l.say("%d bytes in both families: %d of the underlay less %d for the tunnel", want, underlayMTU, overhead)
+	l.say("%d bytes in both families: the underlay's %d minus %d for the tunnel", want, underlayMTU, overhead)
 	return nil
 }
 
@@ -228,7 +228,7 @@ func awaitAnswers(ctx context.Context, flow *cnitest.Flow) error {
 	want := flow.Report().Back + 50
 	return await(ctx, waitLimit, func() error {
 		if r := flow.Report(); r.Back < want {
-			return fmt.Errorf("the flow does not get answers: %s", r)
+			return fmt.Errorf("the flow gets no replies: %s", r)
 		}
 		return nil
 	})

@@ -203,7 +203,7 @@ func (f formerBackend) findings(s reconcile.Status) (found reconcile.Findings) {
 		for _, failure := range t.Failing {
 			found = append(found, reconcile.Finding{
 				Code: codeFormerTunnel, Subject: f.backend.Name(),
-				Message: "the former tunnel is not removed, and may still take packets: " + failure.Error(),
+				Message: "cannot remove the previous tunnel, which may still carry packets: " + failure.Error(),
 			})
 		}
 	}

@@ -39,7 +39,8 @@ func TestProgram(t *testing.T) {
 				"ready, wait, echo, version, explain, cleanup, public-key, rotate-key or help\n",
 		},
 		"help/of too much": {
-			[]string{"help", "run", "install"}, 1, "", "cnikit-agent: argument \"install\": is one too many; name one command\n",
+			[]string{"help", "run", "install"}, 1, "",
+			"cnikit-agent: argument \"install\": is unexpected; help takes one command\n",
 		},
 		"an unknown command is reported": {
 			[]string{"remove"}, 1, "",
@@ -49,7 +50,7 @@ func TestProgram(t *testing.T) {
 		},
 		"run is the default": {
 			nil, 1, "", "cnikit-agent: -node=\"\": is empty; " +
-				"give this node's name among the nodes, or set the environment variable NODE_NAME; see \"cnikit-agent help run\"\n",
+				"set it to this node's name, or set the environment variable NODE_NAME; see \"cnikit-agent help run\"\n",
 		},
 		"a bad value is reported in one line": {
 			[]string{"-mtu", "many"}, 1, "",

@@ -120,9 +120,10 @@ func (t *tunnel) checkHandshakes(context.Context, agent.Config) error {
 		}
 	}
 	return errors.Join(
-		fault(codePeerWithoutKey, keyless, "lack a usable key", "finish the roll-out of this flag, and run check there"),
+		fault(codePeerWithoutKey, keyless, "lack a usable key", "finish rolling out this flag, and run check on those nodes"),
 		fault(codeNoHandshake, silent, "do not answer a handshake",
-			fmt.Sprintf("let firewalls pass UDP port %d between the nodes, and see whether they are up", t.encrypted.Port)),
+			fmt.Sprintf("allow UDP port %d between the nodes in your firewalls, and check that the nodes are up",
+				t.encrypted.Port)),
 	)
 }
 
@@ -138,8 +139,8 @@ func (t *tunnel) missingRanges(self *overlay.Peer) reconcile.Findings {
 		if !slices.ContainsFunc(t.encrypted.PodRanges, covers) {
 			return reconcile.Findings{{
 				Level: reconcile.Advisory, Code: codeNoPodRange, Subject: cidr.String(),
-				Message: fmt.Sprintf("no pod range covers %v, so packets for the pods of an unknown or deleted node "+
-					"leave as cleartext", cidr),
+				Message: fmt.Sprintf(
+					"no pod range covers %v, so packets for the pods of an unknown or deleted node leave as cleartext", cidr),
 				Fix: "set the Helm value podRanges, or -wireguard-pod-ranges, to all pod ranges of the cluster",
 			}}
 		}
@@ -167,8 +168,8 @@ func (t *tunnel) awaitHandshake(ctx context.Context, n *agent.Node) error {
 		} else if time.Since(since) > handshakeTimeout {
 			silence = reconcile.Finding{
 				Code: codeNoHandshake, Message: "no other node has answered a handshake",
-				Fix: fmt.Sprintf("let firewalls pass UDP port %d, and see whether the others receive WireGuard and have "+
-					"this node's key", t.encrypted.Port),
+				Fix: fmt.Sprintf("allow UDP port %d in your firewalls, "+
+					"and check that the other nodes have WireGuard enabled and know this node's key", t.encrypted.Port),
 			}
 		}
 		n.Warn(subject, silence)

@@ -12,6 +12,7 @@ import (
 	"path/filepath"
 	"slices"
 	"strings"
+	"syscall"
 	"time"
 
 	"github.com/cnikit/cnikit/cni"
@@ -21,8 +22,26 @@ import (
 )
 
 func keyFlag(f *flag.FlagSet, path *string) {
-	f.StringVar(path, "wireguard-key-file", "", "private key `file`, which the agent creates (default: "+
+	*path = ""
+	f.Var((*filePath)(path), "wireguard-key-file", "private key `file`, which the agent creates (default: "+
 		""+wireguard.DefaultKeyFile+", or wireguard-NETWORK.key there for another -network)")
+}
+
+// filePath is a flag value that resolves a relative path, as the SDK's flags do.
+type filePath string
+
+func (p *filePath) String() string { return string(*p) }
+
+func (p *filePath) Set(s string) error {
+	// An unexpanded ~ or variable, or a flag in place of the value, is a mistake. It stays as it is, and is refused later.
+	if s == "" || filepath.IsAbs(s) || strings.ContainsAny(s[:1], "/~$-") {
+		*p = filePath(s)
+		return nil
+	}
+
+	dir, err := syscall.Getwd() // unlike $PWD, it has no symlinks that would change the meaning of ".."
+	*p = filePath(filepath.Join(dir, s))
+	return err
 }
 
 // keyFile returns the given path, or the network's default. Each network has its own key, because an agent that
@@ -188,7 +207,7 @@ repeating the command prints the same key.`,
 func rotateKey(ctx context.Context, path string, limit time.Duration, stdout io.Writer) error {
 	if _, err := wireguard.ReadKeys(path); errors.Is(err, fs.ErrNotExist) {
 		return fmt.Errorf("%s does not exist, so this node does not use WireGuard; "+
-			"if it does, give the agent's -network or -wireguard-key-file", path)
+			"if it does, set -network or -wireguard-key-file to the agent's value", path)
 	}
 
 	keys, err := wireguard.Rotate(path)
@@ -208,8 +227,8 @@ func rotateKey(ctx context.Context, path string, limit time.Duration, stdout io.
 		select {
 		case <-again:
 		case <-ctx.Done():
-			return errors.New("the old key is still in use; the agent changes when it runs and its source has the new key, " +
-				"see \"cnikit-agent status\"")
+			return errors.New("the old key is still in use; " +
+				`the agent switches once it is running and sees the new key in its node's record; see "cnikit-agent status"`)
 		}
 	}
 }

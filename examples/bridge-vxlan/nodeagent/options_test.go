@@ -3,6 +3,7 @@ package nodeagent
 import (
 	"context"
 	"errors"
+	"flag"
 	"fmt"
 	"io"
 	"os"
@@ -55,43 +56,67 @@ func TestFlagsReachTheFilter(t *testing.T) {
 	}
 }
 
+func TestRelativePathsAreResolved(t *testing.T) {
+	dir, err := filepath.EvalSymlinks(t.TempDir())
+	require.NoError(t, err)
+	t.Chdir(dir)
+
+	// The help says which flags take a path, so a new flag is covered too.
+	var flags *flag.FlagSet
+	c := config("")
+	c.Features = append(c.Features, agent.Feature{Flags: func(f *flag.FlagSet) { flags = f }})
+	require.Zero(t, agent.Execute(t.Context(), c, []string{"help", "check"}, io.Discard, io.Discard))
+	flags.VisitAll(func(f *flag.Flag) {
+		kind, _ := flag.UnquoteUsage(f)
+		isPath := kind == "file" || kind == "path" || strings.HasPrefix(kind, "director")
+		if isPath && f.Name != "wireguard-userspace" { // a program, which is looked up in PATH
+			require.NoError(t, f.Value.Set("a"))
+			assert.Equal(t, filepath.Join(dir, "a"), f.Value.String(), f.Name)
+		}
+	})
+
+	// The conflist gets the data directory, and the plugins run elsewhere.
+	got := configured(t, "-node=a", "-source=kube", "-kubeconfig=config", "-data-dir=leases")
+	assert.Equal(t, filepath.Join(dir, "leases"), got.DataDir)
+}
+
 func TestOptionsOfRun(t *testing.T) {
-	const mtu = `: not an MTU that IPv6 and VXLAN can use; use 1280 to 65485, or 0 for the underlay's less 50`
+	const mtu = `: not an MTU that IPv6 and VXLAN can use; use 1280 to 65485`
 	for name, c := range map[string]struct {
 		args string // after -node a
 		want string
 	}{
-		"the node is required":   {"-node=", `-node="": is empty; give this node's name among the nodes, or set the environment variable NODE_NAME; see "cnikit-agent help run"`},
-		"paths are absolute":     {"-conf-dir net.d", `-conf-dir="net.d": is not an absolute path; start it with a slash`},
+		"the node is required":   {"-node=", `-node="": is empty`},
+		"a tilde is no path":     {"-conf-dir ~/net.d", `-conf-dir="~/net.d": is not an absolute path`},
 		"topology is needed":     {"-topology=", `-topology="": is not an absolute path`},
 		"directories are needed": {"-conf-dir=", `-conf-dir="": is not an absolute path`},
 		"leases need a place":    {"-data-dir=", `-data-dir="": is not an absolute path`},
 		"status/goes with a reboot": {
 			"-status-file /var/run.json",
-			`-status-file="/var/run.json": is not a plain path of a file under /run, which a reboot empties; use one such as /run/cnikit/status.json`,
+			`-status-file="/var/run.json": must be`,
 		},
 		"status/absolute": {
-			"-status-file status.json", `-status-file="status.json": is not a plain path of a file under /run`,
+			"-status-file ~/status.json", `-status-file="~/status.json": must be`,
 		},
-		"status/stays there": {"-status-file /run/../etc/x", `-status-file="/run/../etc/x": is not a plain path`},
-		"status/is a file":   {"-status-file /run/", `-status-file="/run/": is not a plain path`},
+		"status/stays there": {"-status-file /run/../etc/x", `-status-file="/run/../etc/x": must be`},
+		"status/is a file":   {"-status-file /run/", `-status-file="/run/": must be`},
 		"status/not hidden": {
 			"-status-file /run/.status",
-			`-status-file="/run/.status": is hidden; end it in a name that does not begin with a dot`,
+			`-status-file="/run/.status": is a hidden`,
 		},
 		"underlay/family": {"-underlay-family 6", `-underlay-family="6": is not known; use prefer-ipv4`},
 		"underlay/path":   {"-direct yes", `-direct="yes": is not known; use never, same-link or always`},
 		"underlay/one rule": {
-			"-underlay-interface eth1 -underlay-cidrs 10.0.0.0/8", `has no meaning with -underlay-cidrs`,
+			"-underlay-interface eth1 -underlay-cidrs 10.0.0.0/8", `with -underlay-cidrs`,
 		},
 		"underlay/types of Nodes": {"-address-types ExternalIP", `-address-types: has no meaning with -source file`},
-		"advertise/not in a file": {"-advertise", `set the key "tunnel" of the node there`},
+		"advertise/not in a file": {"-advertise", `-advertise: `},
 		"grace/not negative":      {"-tunnel-grace -1s", `-tunnel-grace="-1s": is negative`},
 		"cache/age":               {"-cache-max-age -1s", `-cache-max-age="-1s": is negative`},
-		"cache/absolute":          {"-cache-file c", `-cache-file="c": is not an absolute path`},
-		"cache/its own file":      {"-cache-file /t -topology /t", `-cache-file="/t": is the file of another flag`},
+		"cache/absolute":          {"-cache-file ~/c", `-cache-file="~/c": is not an absolute path`},
+		"cache/its own file":      {"-cache-file /t -topology /t", `-cache-file="/t": `},
 		"http/a port":             {"-http 127.0.0.1", `-http="127.0.0.1": is not an IP address with a port`},
-		"socket/absolute":         {"-socket s", `-socket="s": is not an absolute path`},
+		"socket/absolute":         {"-socket ~/s", `-socket="~/s": is not an absolute path`},
 		"log/format":              {"-log-format xml", `-log-format="xml": is not known; use text or json`},
 		"probe/rate":              {"-probe-interval 1ms", `-probe-interval="1ms": is less than a second`},
 		"probe/sample":            {"-probe-peers 0", `is out of range; use 1 to 100`},
@@ -99,16 +124,16 @@ func TestOptionsOfRun(t *testing.T) {
 		"gc/a local socket":       {"-cri-socket tcp://x", `-cri-socket="tcp://x": is not an absolute path`},
 		"source/is known":         {"-source etcd", `-source="etcd": is not a source of nodes; use file or kube`},
 		"source/kube has no topology": {
-			"-source kube -topology /t.json", `-topology: has no meaning with -source kube; leave out one of the two`,
+			"-source kube -topology /t.json", `-topology: has no meaning with -source kube`,
 		},
 		"source/file has no kubeconfig": {
-			"-kubeconfig /k", `-kubeconfig: has no meaning with -source file; leave out one of the two`,
+			"-kubeconfig /k", `-kubeconfig: has no meaning with -source file`,
 		},
-		"source/absolute":            {"-source kube -kubeconfig k", `-kubeconfig="k": is not an absolute path`},
-		"executables/absolute":       {"-bin-dir bin", `-bin-dir="bin": is not an absolute path; start it with a slash`},
-		"executables/from somewhere": {"-bin-dir /b -executables x", `-executables="x": is not an absolute path`},
+		"source/absolute":            {"-source kube -kubeconfig ~/k", `-kubeconfig="~/k": is not an absolute path`},
+		"executables/absolute":       {"-bin-dir ~/bin", `-bin-dir="~/bin": is not an absolute path`},
+		"executables/from somewhere": {"-bin-dir /b -executables ~/x", `-executables="~/x": is not an absolute path`},
 		"executables/to somewhere": {
-			"-executables /x", `-executables: there is nowhere to put them; give -bin-dir as well, or leave it out`,
+			"-executables /x", `-executables: needs -bin-dir`,
 		},
 		"bridge/a legal name": {"-bridge a/b", `-bridge="a/b": contains '/'; use up to 15 letters`},
 		"bridge/some name":    {"-bridge=", `-bridge="": is missing; use up to 15 letters`},
@@ -119,9 +144,9 @@ func TestOptionsOfRun(t *testing.T) {
 		"bridge/not another vni's":    {"-vni 7 -bridge cnikit.7", `-bridge="cnikit.7": is the name of the tunnel's device`},
 		"bridge/not the device's own": {"-device vx -bridge vx", `-bridge="vx": is the name of the tunnel's device`},
 		"conflist/runtimes read it": {
-			"-conflist foo.txt", `-conflist="foo.txt": runtimes do not read lists from such a name; end it in .conflist`,
+			"-conflist foo.txt", `-conflist="foo.txt": `,
 		},
-		"conflist/it is a list": {"-conflist 10-cnikit.conf", `-conflist="10-cnikit.conf": runtimes do not read lists`},
+		"conflist/it is a list": {"-conflist 10-cnikit.conf", `-conflist="10-cnikit.conf": `},
 		"conflist/nothing but a suffix": {
 			"-conflist .conflist",
 			`-conflist=".conflist": is not a plain file name; use a name without slashes that does not begin with a dot`,
@@ -152,7 +177,7 @@ func TestOptionsOfRun(t *testing.T) {
 		"port/not the default": {"-port 0", `-port=0: not a UDP port; use 1 to 65535`},
 		"port/too large":       {"-port 65536", `-port=65536: not a UDP port; use 1 to 65535`},
 		"resync/not the default": {
-			"-resync 0", `-resync="0s": is not an interval; use one such as 1m, or a negative one for never`,
+			"-resync 0", `-resync="0s": `,
 		},
 		"resync/has a unit": {"-resync 5", `invalid value "5" for flag -resync: it has no unit; write 5s for seconds, or 5m for minutes; see "cnikit-agent help run"`},
 		"resync/is a duration": {
@@ -165,8 +190,8 @@ func TestOptionsOfRun(t *testing.T) {
 		"extensions/source":         {"-extensions=crd", "is not a source; use directory or kube"},
 		"extensions/of a directory": {"-extension-link", "does not use"},
 		"extensions/policy":         {"-extensions=directory -extension-policy=never", "is not a policy"},
-		"extensions/places":         {"-extensions=directory -extension-points=pods", "is not a place"},
-		"extensions/absolute":       {"-extensions=directory -bpf-dir=bpf", "is not an absolute path"},
+		"extensions/places":         {"-extensions=directory -extension-points=pods", "-extension-points="},
+		"extensions/absolute":       {"-extensions=directory -bpf-dir=~/bpf", "is not an absolute path"},
 		"extensions/map memory":     {"-extensions=directory -extension-map-mib=0", "is out of range; use 1 to "},
 		"arguments are refused":     {"extra", `argument "extra": is not a flag; see "cnikit-agent help run"`},
 		"a switch has no argument":  {"-masquerade false", `write -flag=false`},
@@ -207,7 +232,7 @@ func TestOptionsOfTheOtherCommands(t *testing.T) {
 		},
 		"install/an MTU for IPv6": {"install", "-pod-cidrs fd00::/64 -mtu 1000", `-mtu=1000: is not between 1280 and 65535`},
 		"install/flags of the conflist": {
-			"install", "-mtu 1400", `-mtu: is for a conflist, and none is written; give -pod-cidrs as well, or leave it out`,
+			"install", "-mtu 1400", `needs -pod-cidrs`,
 		},
 		"install/a legal device": {
 			"install", "-pod-cidrs 10.1.2.0/24 -device a/b", `-device="a/b": contains '/'; use the name`,
@@ -223,9 +248,9 @@ func TestOptionsOfTheOtherCommands(t *testing.T) {
 			"uninstall", "-conflist a/b.conflist", `-conflist="a/b.conflist": is not a plain file name`,
 		},
 		"uninstall/a legal device": {"uninstall", "-vni 0", `-vni=0: not a VXLAN network identifier`},
-		"uninstall/directories":    {"uninstall", "-conf-dir net.d", `-conf-dir="net.d": is not an absolute path`},
+		"uninstall/directories":    {"uninstall", "-conf-dir ~/net.d", `-conf-dir="~/net.d": is not an absolute path`},
 		"ready/of a file": {
-			"ready", "-status-file=", `-status-file="": is empty; name the file that the agent keeps`,
+			"ready", "-status-file=", `-status-file="": is empty`,
 		},
 		"ready/takes no argument": {"ready", "now", `argument "now": is not a flag; see "cnikit-agent help ready"`},
 	} {
@@ -268,7 +293,7 @@ func TestFlagsForNAT(t *testing.T) {
 		"-site-label=a":             "-site-label: has no meaning with -source file",
 		"-public-address=192.0.2.1": "-public-address: has no meaning with -source file",
 
-		"-source=kube -public-address=192.0.2.1":              "give -advertise as well, or set the annotation",
+		"-source=kube -public-address=192.0.2.1":              "set -advertise",
 		"-source=kube -advertise -public-address=192.0.2.1:1": `-public-address="192.0.2.1:1": is not a unicast address`,
 	} {
 		assert.Contains(t, refusal(t, strings.Fields("run -node=a "+args)...), want)

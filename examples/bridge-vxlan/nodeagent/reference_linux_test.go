@@ -47,16 +47,19 @@ func TestReference(t *testing.T) {
 		}
 	}
 	page += "\n## Exit codes\n" + markdownTable("code | meaning",
-		sourceRows(t, sdk+"agent/internal/cli/cli.go", `Exit\w+ += (\d+) // (.*)`, "$1 | $2"))
+		sourceRows(t, sdk+"agent/internal/cli/cli.go", `Exit\w+ += (\d+) // (.*(?:\n\s*//.*)*)`, "$1 | $2"))
 	page += "\n## Metrics\n\nNames that end in `_total` are counters. " +
 		"An optional feature has metrics only while it is on. The agent also exports\nthe usual `go_*` and `process_*`.\n"
 	page += markdownTable("name | labels | meaning", metricRows(t))
-	page += "\n## Kinds of problems\n" + markdownTable("kind | meaning", slices.Concat(
+	page += "\n## Kinds of problems\n\nA problem is a reason why the agent cannot use a node, or one of its values. " +
+		"`status` lists the problems of each node.\n"
+	page += markdownTable("kind | meaning", slices.Concat(
 		sourceRows(t, sdk+"topology.go", `\t\w+ += "([a-z-]+)" +// (.*)`, "`$1` | $2"),
 		sourceRows(t, sdk+"wireguard/peerindex.go", `\t\w+ += "([a-z-]+)" +// (.*)`, "`$1` | with WireGuard: $2"),
 		sourceRows(t, sdk+"agent/internal/probe/probe.go", `a kind of problem: (.*)\.\nconst \w+ = "(\w+)"`, "`$2` | $1")))
 	events := sourceRows(t, sdk+"agent/kube/kube.go", `= "(PodNetwork\w+)" +// (\w+): (.*)`, "`$1` | $2 | $3")
-	page += "\n## Events\n\nWith `-events`, on the agent's Node.\n" + markdownTable("reason | type | meaning", events)
+	page += "\n## Events\n\nWith `-events`, the agent records these Events on its Node.\n" +
+		markdownTable("reason | type | meaning", events)
 	page += "\n## Annotations of Nodes\n\n[Configure](../run/configure.md) explains their use.\n" +
 		markdownTable("annotation | meaning",
 			sourceRows(t, sdk+"kube/*.go",
@@ -111,7 +114,7 @@ func commandSection(t *testing.T, name string, described map[string]string) stri
 		section += markdownTable("flag | default | meaning", rows)
 	}
 	for _, first := range slices.Sorted(maps.Keys(shared)) {
-		section += fmt.Sprintf("\nAs in [%s](#%[1]s): %s.\n", first, strings.Join(shared[first], ", "))
+		section += fmt.Sprintf("\nFlags shared with [%s](#%[1]s): %s.\n", first, strings.Join(shared[first], ", "))
 	}
 	return section
 }

@@ -20,6 +20,9 @@ import (
 	"github.com/cnikit/cnikit/reconcile"
 )
 
+// repoURL goes before the path of a page in a message.
+const repoURL = "https://github.com/cnikit/cnikit/blob/main/"
+
 const codeSkippedStep = "tunnel-step-skipped"
 
 // A tunnelStep is one of the four states of a [changeover].
@@ -129,10 +132,10 @@ func (t *tunnel) skippedStep() reconcile.Findings {
 
 	warning := reconcile.Finding{
 		Code: codeSkippedStep, Subject: t.step().String(),
-		Message: fmt.Sprintf("an earlier agent of this node was started with %v, so %v skips a step of the tunnel change "+
-			"and cannot reach any node that still has those flags", previous, t.step()),
-		Fix: "if they never worked on any node, wait until most peers answer; otherwise roll back and follow " +
-			"docs/run/encrypt-traffic.md, or accept the outage with -interrupt-traffic (Helm value interruptTraffic)",
+		Message: fmt.Sprintf("this node's previous agent ran with %v, so %v skips a step of the backend migration and "+
+			"cannot reach any node that still has the old flags", previous, t.step()),
+		Fix: "if the old flags never worked on any node, wait until most peers answer; otherwise roll back and follow " +
+			repoURL + "docs/run/encrypt-traffic.md, or accept the outage with -interrupt-traffic (Helm value interruptTraffic)",
 	}
 	blocker := warning
 	blocker.Level = reconcile.Blocker

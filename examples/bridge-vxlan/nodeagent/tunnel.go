@@ -66,7 +66,8 @@ func (t *tunnel) feature() agent.Feature {
 			f.StringVar(&t.alsoReceive, "also-receive", "",
 				"also accept the other `kind` of tunnel while a running cluster changes -backend")
 			f.BoolVar(&t.interruptTraffic, "interrupt-traffic", false,
-				"let a rollout change -backend without the -also-receive steps, or -direct without answers from peers")
+				"let a rollout proceed even if it changes -backend without the -also-receive steps, "+
+					"or if peers do not answer after a change of -direct")
 			f.BoolVar(&t.minimumMTU, "minimum-mtu", false, "give pods the smallest MTU that any node advertises")
 		},
 		UninstallFlags: func(*flag.FlagSet) { t.uninstalling = true },
@@ -86,7 +87,7 @@ func (t *tunnel) vxlanFlags() agent.Feature {
 		device(f)
 		f.Var((*number)(&t.plain.Port), "port", "UDP port `number`; to change it, see -advertise and -tunnel-grace")
 		f.BoolVar(&t.checksumOffload, "checksum-offload", true,
-			"false keeps the device's checksum offload off, for NICs and NAT that corrupt tunneled packets")
+			"use checksum offload; set it to false if a NIC or NAT corrupts tunneled packets")
 	}}
 }
 
@@ -205,9 +206,9 @@ func (t *tunnel) validateKinds() error {
 	case t.alsoReceive != "" && t.alsoReceive != byVXLAN && t.alsoReceive != byWireGuard:
 		return refuse("-also-receive", t.alsoReceive, "is not known", "use vxlan or wireguard")
 	case t.alsoReceive == t.backend:
-		return refuse("-also-receive", t.alsoReceive, "is the -backend already", "name the other one, or leave it out")
+		return refuse("-also-receive", t.alsoReceive, "is the same as -backend", "use the other backend, or omit it")
 	case t.backend == byWireGuard && direct != nil && direct.Value.String() != "never":
-		return refuse("-direct", direct.Value.String(), "would bypass the encryption of -backend=wireguard", "leave it out")
+		return refuse("-direct", direct.Value.String(), "would bypass the encryption of -backend=wireguard", "omit it")
 	}
 	return nil
 }
@@ -216,9 +217,9 @@ func (t *tunnel) validateKinds() error {
 func (t *tunnel) validatePair(vxlanDevice string) error {
 	switch w := t.encrypted; {
 	case w.Port == t.plain.Port:
-		return fmt.Errorf("-wireguard-port=%d: is also the -port of VXLAN; use two ports with -also-receive", w.Port)
+		return fmt.Errorf("-wireguard-port=%d: is also the -port of VXLAN; -also-receive needs different ports", w.Port)
 	case w.Device == vxlanDevice:
-		return fmt.Errorf("-wireguard-device=%s: is also the -device of VXLAN; use two names with -also-receive", w.Device)
+		return fmt.Errorf("-wireguard-device=%s: is also the -device of VXLAN; -also-receive needs different names", w.Device)
 	}
 	return nil
 }
@@ -279,7 +280,7 @@ func (t *tunnel) start(n *agent.Node) (h agent.Hooks, _ error) {
 	h.PrivatePages = map[string]http.Handler{"GET " + keyFilePage: http.HandlerFunc(t.serveKeyFile)}
 	h.Tables = func() []agent.Table { return t.tables(n.Config().Node) }
 	h.Metrics = []agent.Metric{{
-		Name: "cnikit_agent_tunnel_info", Help: "Always 1; the labels have the flags -backend and -also-receive.",
+		Name: "cnikit_agent_tunnel_info", Help: "Always 1; the labels show the values of -backend and -also-receive.",
 		Labels: []string{"backend", "also_receive"},
 		Read:   func(add func(float64, ...string)) { add(1, t.backend, t.alsoReceive) },
 	}}

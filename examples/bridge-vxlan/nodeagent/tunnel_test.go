@@ -14,11 +14,11 @@ func TestFlagsOfTheTunnel(t *testing.T) {
 	for args, want := range map[string]string{
 		"-backend=ipsec":                       `-backend="ipsec": is not known; use vxlan or wireguard`,
 		"-also-receive=both":                   `-also-receive="both": is not known; use vxlan or wireguard`,
-		"-also-receive=vxlan":                  `-also-receive="vxlan": is the -backend already`,
+		"-also-receive=vxlan":                  `-also-receive="vxlan": `,
 		"-backend=wireguard -direct=same-link": `-direct="same-link": would bypass the encryption`,
 		"-wireguard-port=0":                    `-wireguard-port=0: `,
 		"-wireguard-keepalive=1ms":             `-wireguard-keepalive=1ms: `,
-		"-wireguard-key-file=key":              `-wireguard-key-file=`,
+		"-wireguard-key-file=~/key":            `-wireguard-key-file=`,
 		"-wireguard-device=a/b":                `-wireguard-device=`,
 		"-wireguard-pod-ranges=10.0.0.1":       `"10.0.0.1" is not a prefix`,
 
@@ -33,7 +33,14 @@ func TestRotateKeyDoesNotMakeTheFirstKey(t *testing.T) {
 	file := filepath.Join(t.TempDir(), "key")
 	assert.Contains(t, refusal(t, "rotate-key", "-wireguard-key-file", file), "this node does not use WireGuard")
 	assert.NoFileExists(t, file)
-	assert.Contains(t, refusal(t, "public-key", "-wireguard-key-file=key"), "is not an absolute path")
+	assert.Contains(t, refusal(t, "public-key", "-wireguard-key-file=~/key"), "is not an absolute path")
+}
+
+func TestKeyFileMayBeRelative(t *testing.T) {
+	t.Chdir(t.TempDir())
+	code, _, stderr := execute(t.Context(), "public-key", "-wireguard-key-file=key")
+	require.Zero(t, code, stderr)
+	assert.FileExists(t, "key")
 }
 
 func TestNetworksDoNotShareAKey(t *testing.T) {

@@ -1,18 +1,22 @@
 package archtest
 
 import (
+	"go/ast"
 	"io/fs"
 	"os"
 	"path"
 	"path/filepath"
 	"regexp"
 	"slices"
+	"strconv"
 	"strings"
 	"testing"
 	"unicode/utf8"
 
 	"github.com/stretchr/testify/assert"
 	"github.com/stretchr/testify/require"
+
+	"github.com/cnikit/cnikit/internal/advice"
 )
 
 // textFiles returns the contents of the repository's text files, by their paths from its root.
@@ -52,7 +56,7 @@ func TestDocumentsShowCompiledCode(t *testing.T) {
 	}
 }
 
-// Messages, alerts and comments refer to pages too, by their path from the repository's root.
+// Messages, alerts and comments refer to pages too, by URL or by their path from the repository's root.
 func TestNoLinkIsBroken(t *testing.T) {
 	files := textFiles(t)
 	for name, text := range files {
@@ -60,6 +64,8 @@ func TestNoLinkIsBroken(t *testing.T) {
 		if path.Ext(name) == ".md" {
 			targets = linksOf(name, text)
 		}
+		targets = append(targets, urlTargets(text)...)
+
 		for _, target := range targets {
 			file, anchor, _ := strings.Cut(target, "#")
 			_, err := os.Stat(filepath.Join(root(t), file))
@@ -70,6 +76,67 @@ func TestNoLinkIsBroken(t *testing.T) {
 				t.Errorf("%s links to %s, but that page has no such heading", name, target)
 			}
 		}
+	}
+}
+
+// urlTargets returns the files and headings that a text links to by their full URL.
+func urlTargets(text string) (targets []string) {
+	for _, match := range fileURL.FindAllStringSubmatch(text, -1) {
+		targets = append(targets, match[1])
+	}
+	return targets
+}
+
+func TestURLTargets(t *testing.T) {
+	text := "runbook_url: " + advice.RepoURL + "a/b.md#c-d\nSee " + advice.RepoURL + "e.md."
+	assert.Equal(t, []string{"a/b.md#c-d", "e.md"}, urlTargets(text))
+}
+
+// The reader of a message may have no clone. TestNoLinkIsBroken checks the pages and their anchors.
+func TestMessagesLinkToPagesByURL(t *testing.T) {
+	report(t, barePages(source(t)))
+}
+
+// barePages finds the strings in product code that name a page without its URL, and wrong copies of that URL.
+func barePages(src *tree) (found []string) {
+	src.each(func(p *pkg, f *file) {
+		if f.test || pattern(`internal/(test|tools)/...`).MatchString(p.path) {
+			return
+		}
+
+		afterURL := false // the previous name or literal was the constant with the URL
+		ast.Inspect(f.ast, func(node ast.Node) bool {
+			switch n := node.(type) {
+			case *ast.Ident:
+				afterURL = strings.EqualFold(n.Name, "repoURL")
+			case *ast.BasicLit:
+				text, _ := strconv.Unquote(n.Value) // empty for a number
+				if afterURL && strings.Contains(text, "://") && text != advice.RepoURL {
+					found = append(found, src.at(n.Pos(), "repoURL differs from advice.RepoURL"))
+				}
+				if afterURL {
+					text = advice.RepoURL + text
+				}
+				if barePage.MatchString(text) {
+					found = append(found, src.at(n.Pos(), "put advice.RepoURL before the path of the page"))
+				}
+				afterURL = false
+			}
+			return true
+		})
+	})
+	return found
+}
+
+func TestBarePagesAreFound(t *testing.T) {
+	for constant, want := range map[string]int{
+		`a = "see " + advice.RepoURL + "docs/README.md"`:     0,
+		`a = "see docs/README.md"`:                           1,
+		`a = "see " + "docs/README.md"`:                      1,
+		`a = repoURL + "docs/README.md or docs/concepts.md"`: 1,
+		`repoURL = "https://example.com/"`:                   1,
+	} {
+		assert.Len(t, barePages(sample(t, map[string]string{"a/a.go": "package a; const " + constant})), want, constant)
 	}
 }
 
@@ -120,6 +187,8 @@ var (
 	heading     = regexp.MustCompile(`(?m)^#+ (.*)`)
 	htmlAnchor  = regexp.MustCompile(`<a id="([^"]+)">`)
 	pagePath    = regexp.MustCompile(`\bdocs/[\w/-]+\.(md|yml|svg)(#[\w-]+)?`)
+	barePage    = regexp.MustCompile(`(^|[^\w/])docs/`)
+	fileURL     = regexp.MustCompile(regexp.QuoteMeta(advice.RepoURL) + `([\w./-]*\w(#[\w-]+)?)`)
 	punctuation = regexp.MustCompile(`[^\pL\pN _-]`)
 )
 

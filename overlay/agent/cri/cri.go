@@ -24,7 +24,7 @@ func Feature(socket string) agent.Feature {
 	return agent.Feature{
 		Name: "cri", Title: "Forgotten pods",
 		Flags: cli.Yielding(func(f *flag.FlagSet) {
-			f.StringVar(&socket, "cri-socket", socket, "`path` of the CRI socket for listing pods, such as "+
+			cli.PathVar(f, &socket, "cri-socket", socket, "`path` of the CRI socket for listing pods, such as "+
 				"/run/containerd/containerd.sock; empty: use -result-cache")
 		}),
 		Configure: func(c *agent.Config) error {
@@ -36,7 +36,7 @@ func Feature(socket string) agent.Feature {
 			c.Sandboxes = func(ctx context.Context) (map[string]bool, error) {
 				running, err := listSandboxes(ctx, path)
 				if err != nil {
-					return nil, fmt.Errorf("-cri-socket=%q: list pods: %w; name the socket that the kubelet uses", path, err)
+					return nil, fmt.Errorf("-cri-socket=%q: list pods: %w; set it to the socket that the kubelet uses", path, err)
 				}
 				return running, nil
 			}
@@ -69,7 +69,7 @@ func listSandboxes(ctx context.Context, socket string) (map[string]bool, error) 
 	running := map[string]bool{}
 	for _, pod := range list.GetItems() {
 		if pod.GetId() == "" {
-			return nil, errors.New("the answer has a pod without an ID")
+			return nil, errors.New("the runtime listed a pod without an ID")
 		}
 		running[pod.GetId()] = pod.GetState() == criapi.PodSandboxState_SANDBOX_READY
 	}

@@ -131,9 +131,10 @@ func (x *Host) podAdded(ctx context.Context, pod server.Attachment) error {
 	case !x.required() && !errors.As(err, new(*extension.Error)):
 		return nil
 	case host == nil && x.hasProgram(extension.Pod):
-		return cni.Errorf(cni.CodeTryAgain, "the eBPF programs for pods are not loaded, see the warnings of the agent")
+		return cni.Errorf(cni.CodeTryAgain, "the eBPF programs for pods are not loaded; see the agent's warnings")
 	case host == nil:
-		return cni.Errorf(cni.CodeTryAgain, "an extension may have the policy Always, and %v", err)
+		return cni.Errorf(cni.CodeTryAgain, "the pod must wait, because an extension may be required (policy Always), and %v",
+			err)
 	case errors.Is(err, extension.ErrUnavailable):
 		return cni.Errorf(cni.CodeTryAgain, "%v", err)
 	}
@@ -258,7 +259,7 @@ func (x *Host) followDevices(ctx context.Context, host *extension.Host) {
 		if slices.Contains(x.places(), kind) {
 			attached[kind] = netif.Link{}
 		} else if err := host.Detach(ctx, string(kind)); err != nil {
-			x.config.Log.Warn("unused entrypoints stay", "error", err)
+			x.config.Log.Warn("cannot detach unused eBPF entrypoints", "error", err)
 		}
 	}
 

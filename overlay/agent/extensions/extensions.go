@@ -134,7 +134,7 @@ func (x *Host) define(f *flag.FlagSet) {
 	o := &x.opts
 	f.StringVar(&o.Source, "extensions", o.Source, "`source` of extensions, "+strings.Join(x.sources(), " or ")+
 		"; implies -serve=notices; empty: run no extensions")
-	f.StringVar(&o.Dir, "extension-dir", o.Dir, "`directory` with a socket NAME/plugin.sock for each extension")
+	cli.PathVar(f, &o.Dir, "extension-dir", o.Dir, "`directory` with a socket NAME/plugin.sock for each extension")
 	f.StringVar((*string)(&o.Each.Policy), "extension-policy", string(o.Each.Policy),
 		"`policy` with -extensions=directory: Always, Eventually or BestEffort (default: Eventually)")
 	f.BoolVar(&o.Each.Link, "extension-link", o.Each.Link,
@@ -142,9 +142,9 @@ func (x *Host) define(f *flag.FlagSet) {
 	f.Var((*cli.Number)(&o.MapMiB), "extension-map-mib",
 		"limit in `MiB` for each linked extension's maps when full; charged to the agent's cgroup")
 	f.StringVar(&x.points, "extension-points", x.points,
-		"comma-separated `places` for hooks: pod, overlay, device (TC on the underlay) and xdp (XDP there)")
-	f.StringVar(&o.Cgroup, "extension-cgroup", o.Cgroup, "cgroup2 `directory` whose connect calls get hooks")
-	f.StringVar(&o.BPFDir, "bpf-dir", o.BPFDir,
+		"comma-separated hook `points`: pod, overlay, device (TC on the underlay) and xdp (XDP there)")
+	cli.PathVar(f, &o.Cgroup, "extension-cgroup", o.Cgroup, "cgroup2 `directory` whose connect calls get hooks")
+	cli.PathVar(f, &o.BPFDir, "bpf-dir", o.BPFDir,
 		"bpffs `directory` for programs and hooks (default: /sys/fs/bpf/cnikit-NETWORK)")
 }
 
@@ -178,7 +178,7 @@ func (x *Host) configure(c *agent.Config) error {
 
 	for _, kind := range x.linkPlaces() {
 		if !slices.Contains([]extension.Kind{extension.Pod, extension.Overlay, extension.Device, extension.XDP}, kind) {
-			return cli.Invalid("-extension-points", kind, "is not a place", "use pod, overlay, device or xdp")
+			return cli.Invalid("-extension-points", kind, "is not a hook point", "use pod, overlay, device or xdp")
 		}
 	}
 
@@ -238,14 +238,14 @@ func (x *Host) check(context.Context, agent.Config) error {
 	if dir := x.opts.BPFDir; !inBPFFS(dir) {
 		found = append(found, reconcile.Finding{
 			Code: codes.BPFFSMissing, Subject: dir, Message: fmt.Sprintf("-bpf-dir: %s is not in a bpf file system", dir),
-			Fix: "run mount -t bpf bpf /sys/fs/bpf on the node, and then restart an agent in a container",
+			Fix: "run mount -t bpf bpf /sys/fs/bpf on the node, and then restart the agent if it runs in a container",
 		})
 	}
 	if dir := x.opts.Cgroup; dir != "" && (!nodehost.HasFile(dir, ".") || nodehost.MountOf(dir).Kind != "cgroup2") {
 		found = append(found, reconcile.Finding{
 			Code: codes.ExtensionCgroupInvalid, Subject: dir,
-			Message: fmt.Sprintf("-extension-cgroup: %s is not a directory of cgroup2", dir),
-			Fix:     "create it, or name another one",
+			Message: fmt.Sprintf("-extension-cgroup: %s is not a cgroup2 directory", dir),
+			Fix:     "create it, or choose another directory",
 		})
 	}
 

@@ -17,6 +17,7 @@ import (
 	"github.com/cnikit/cnikit/cni/remote/server"
 	"github.com/cnikit/cnikit/datapath/attach"
 	"github.com/cnikit/cnikit/datapath/extension"
+	"github.com/cnikit/cnikit/internal/advice"
 	"github.com/cnikit/cnikit/internal/codes"
 	"github.com/cnikit/cnikit/internal/wait"
 	nodehost "github.com/cnikit/cnikit/overlay/agent/internal/host"
@@ -147,9 +148,9 @@ func (x *Host) lostEntrypoints(s extension.Status) reconcile.Findings {
 	first := displayName(places[0])
 	names := first
 	if len(places) > 1 {
-		names += fmt.Sprintf(" and of %d more places", len(places)-1)
+		names += fmt.Sprintf(" and of %d more hook points", len(places)-1)
 	}
-	err := fmt.Errorf("-extensions: the agent cannot repair the entrypoints of %s, and tries again: %w",
+	err := fmt.Errorf("-extensions: the agent cannot repair the entrypoints of %s, and will retry: %w",
 		names, text.Flatten(places[0].Lost)[0])
 	return reconcile.Findings{x.finding(codes.EntrypointsNotAttached, first, err)}
 }
@@ -189,12 +190,12 @@ func (x *Host) podsWithoutHooks(ctx context.Context, s extension.Status, bare ba
 	link := slices.Min(slices.Collect(maps.Keys(before)))
 	fault := "-extensions: hooks do not run for pods that started without this flag"
 	if x.hasProgram(extension.Pod) {
-		fault = "the agent's eBPF programs do not run for pods whose plugin has sent no notice"
+		fault = "the agent's eBPF programs do not run for pods that the CNI plugin has not reported to the agent"
 	}
 	return reconcile.Findings{{
 		Code: codes.PodsWithoutHooks, Subject: link,
 		Message: fmt.Sprintf("%s (%d, such as the pod at %s)", fault, len(before), link),
-		Fix:     "create these pods again",
+		Fix:     "recreate these pods",
 	}}
 }
 
@@ -218,13 +219,14 @@ func (idle idleness) findings(s extension.Status, places []extension.Kind, now t
 		}
 		idle[e.Name] = cmp.Or(before[e.Name], now)
 
-		fix := "compare the entrypoints that it expects with docs/sdk/write-an-extension.md, " +
-			"or add its place with -extension-points or -extension-cgroup"
+		fix := "compare the entrypoints that it expects with those in " +
+			advice.RepoURL + "docs/sdk/write-an-extension.md, " +
+			"or enable its hook point with -extension-points or -extension-cgroup"
 		if !hasPods && slices.Contains(places, extension.Pod) {
 			if !e.Idle || now.Sub(idle[e.Name]) >= withoutPods {
 				continue
 			}
-			fix = "unless it waits for the first pod, " + fix
+			fix = "unless it is only waiting for the first pod, " + fix
 		}
 
 		level := reconcile.Warning
@@ -233,7 +235,8 @@ func (idle idleness) findings(s extension.Status, places []extension.Kind, now t
 		}
 		found = append(found, reconcile.Finding{
 			Level: level, Code: codes.ExtensionIdle, Subject: e.Name, Fix: fix,
-			Message: fmt.Sprintf("extension %q does not hook anything at the places %s", e.Name, text.Cell(places)),
+			Message: fmt.Sprintf("extension %q does not hook anything at the enabled hook points (%s)",
+				e.Name, text.Cell(places)),
 		})
 	}
 	return found
@@ -280,13 +283,13 @@ func (x *Host) programAhead(s extension.Status) reconcile.Findings {
 			continue
 		}
 
-		fix := "make its tool attach it last, or restart the agent, which then goes first"
+		fix := "configure that program's tool to attach it last, or restart the agent to move its hooks to the front"
 		if x.lacksTCX.Load() {
 			fix = fmt.Sprint("give its TC filter a priority above ", filterPriority)
 		}
 		return reconcile.Findings{{
 			Code: codes.BPFProgramAhead, Subject: a.Context.Interface, Fix: fix,
-			Message: fmt.Sprintf("-extensions: the program %s runs first on %s, and can skip hooks with the policy Always",
+			Message: fmt.Sprintf("-extensions: the program %s runs first on %s, and can bypass required hooks (policy Always)",
 				slices.Min(names), a.Context.Interface),
 		}}
 	}
@@ -307,8 +310,8 @@ func (x *Host) ownCgroup() reconcile.Findings {
 	return reconcile.Findings{{
 		Code: codes.ExtensionCgroupInvalid, Subject: x.opts.Cgroup,
 		Message: fmt.Sprintf("-extension-cgroup: %s is the agent's own cgroup, as in a private cgroup namespace, "+
-			"so the hooks miss the pods", x.opts.Cgroup),
-		Fix: "mount the node's /sys/fs/cgroup at another path, and name that",
+			"so the hooks do not apply to other pods", x.opts.Cgroup),
+		Fix: "mount the node's /sys/fs/cgroup at another path, and set the flag to that path",
 	}}
 }
 
@@ -324,8 +327,8 @@ func (x *Host) bandwidthConflict(conflist []byte) reconcile.Findings {
 
 	return reconcile.Findings{{
 		Code: codes.BandwidthPluginConflict, Subject: "-extension-points",
-		Message: "-extension-points: before Linux 6.6 the hooks of pods exclude the plugin bandwidth, " +
-			"so pods with a limit for egress do not start",
+		Message: "-extension-points: before Linux 6.6, pod hooks conflict with the bandwidth plugin, " +
+			"so pods with an egress limit do not start",
 		Fix: "use the plugin cnikit-bandwidth, or remove pod from -extension-points",
 	}}
 }

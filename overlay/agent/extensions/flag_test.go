@@ -13,5 +13,5 @@ func TestUnknownPlaceIsRefused(t *testing.T) {
 	hooks := extensions.New(extensions.Options{Source: "directory"})
 	config := agent.Config{Features: []agent.Feature{hooks.Feature()}}
 	require.EqualError(t, agent.Run(t.Context(), config, "-extension-points=pod,wire"),
-		`-extension-points="wire": is not a place; use pod, overlay, device or xdp`)
+		`-extension-points="wire": is not a hook point; use pod, overlay, device or xdp`)
 }

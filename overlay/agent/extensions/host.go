@@ -125,9 +125,9 @@ func (x *Host) runHost(ctx context.Context, host *extension.Host) error {
 		return nil
 	}
 
-	effect := "pods start without hooks, or wait for extensions with the policy Always"
+	effect := "pods start without hooks, or wait if an extension has the policy Always"
 	if x.opts.Programs != nil {
-		effect = "the agent's eBPF programs are not loaded, and those of an earlier agent stay"
+		effect = "the agent's eBPF programs are not loaded, so any programs of a previous agent stay attached"
 	}
 	err = fmt.Errorf("%s: %w", effect, err)
 	if !inBPFFS(x.opts.BPFDir) {

@@ -63,7 +63,7 @@ func recordRoot(ctx context.Context, c agent.Config, root string) error {
 
 	if err == nil && !host.SameFile(visibleRoot(former), root) {
 		if err := removeEntrypoints(ctx, c); err != nil {
-			c.Log.Warn("the eBPF programs of an earlier agent stay", "error", err)
+			c.Log.Warn("cannot remove the previous agent's eBPF programs", "error", err)
 		}
 	}
 
@@ -87,8 +87,9 @@ func removeEntrypoints(ctx context.Context, c agent.Config) error {
 	if visible := visibleRoot(root); visible != "" {
 		err = removePins(ctx, visible)
 	} else if entrypointsLoaded() {
-		err = fmt.Errorf("the eBPF programs of an earlier agent stay, because %s is not in a bpf file system here; "+
-			"mount the node's /sys/fs/bpf, or remove %s if they are gone, as after a reboot", root, pinsLink(c))
+		err = fmt.Errorf("cannot remove the previous agent's eBPF programs, because %s is not in a bpf file system here; "+
+			"mount the node's /sys/fs/bpf, or remove %s if the programs are already gone, for example after a reboot",
+			root, pinsLink(c))
 	}
 	if err != nil {
 		return err

@@ -194,7 +194,7 @@ func (x *Host) Map(ctx context.Context, name string) (*ebpf.Map, error) {
 	}
 
 	if x.shared[name] == nil {
-		return nil, fmt.Errorf("open map %q: Options.Programs has no such shared map; name one of %v",
+		return nil, fmt.Errorf("open map %q: Options.Programs has no such shared map; use one of %v",
 			name, slices.Sorted(maps.Keys(x.shared)))
 	}
 	return x.shared[name].Clone()
@@ -210,7 +210,7 @@ func (x *Host) awaitedPrograms() []string {
 		return []string{"this agent has not loaded its eBPF programs"}
 	}
 
-	const lacks = "this agent has not attached its eBPF programs to the place "
+	const lacks = "this agent has not attached its eBPF programs to the hook point "
 	places := host.Status().Attachments
 	for _, kind := range x.places() {
 		attached := func(a extension.AttachmentStatus) bool {

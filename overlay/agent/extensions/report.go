@@ -35,7 +35,7 @@ func (x *Host) Status() (s extension.Status) {
 	return s
 }
 
-var errNoHost = errors.New("this node cannot run extensions, see the warnings of its agent")
+var errNoHost = errors.New("this node cannot run extensions; see its agent's warnings")
 
 // Attachments returns the attached programs, for package datapath/metrics.
 func (x *Host) Attachments() ([]attach.Status, error) {
@@ -183,7 +183,7 @@ func hookTable(s extension.Status, loaded []attach.Status) agent.Table {
 // It maps each hint to its replacement.
 type adviser map[error]string
 
-const omitPlace = "or remove the place from -extension-points"
+const omitPlace = "or remove the hook point from -extension-points"
 
 func newAdviser(o Options) adviser {
 	a := adviser{
@@ -194,14 +194,14 @@ func newAdviser(o Options) adviser {
 		advice.SetPriority:   "delete it with tc, " + omitPlace,
 		advice.AllowLink:     "set spec.link in its DatapathExtension",
 		advice.AllowUID:      "set spec.uid in its DatapathExtension, or change its user",
-		advice.GrantMap:      "the entrypoints of the agent do not have maps",
-		advice.MigrateMap:    "run the version of the extension that made the map, or one that converts it",
+		advice.GrantMap:      "the agent's entrypoints have no maps to share",
+		advice.MigrateMap:    "run the version of the extension that created the map, or one that converts it",
 		advice.RaiseMapLimit: "raise -extension-map-mib",
 		advice.MigrateOnLoad: "give it a new name in the agent's programs",
 	}
 
 	if o.Programs != nil {
-		a[advice.GrantMap] = "grant it by spec.maps in its DatapathExtension, or by Options.Each.Maps in the agent"
+		a[advice.GrantMap] = "grant it with spec.maps in its DatapathExtension, or with Options.Each.Maps in the agent"
 	}
 	if o.Source == sourceDirectory {
 		a[advice.AllowLink] = "run the agent with -extension-link"

@@ -15,6 +15,7 @@ import (
 	"slices"
 	"time"
 
+	"github.com/cnikit/cnikit/internal/advice"
 	"github.com/cnikit/cnikit/internal/codes"
 	"github.com/cnikit/cnikit/internal/wait"
 	"github.com/cnikit/cnikit/overlay"
@@ -154,7 +155,8 @@ func (f *follower) notes() reconcile.Findings {
 		Level: reconcile.Note, Code: codes.FlowtableInRuleset,
 		Message: "before Linux 6.16, a host that saves the whole output of nft list ruleset boots without its firewall, " +
 			"because the flowtable names pod interfaces",
-		Fix: "leave its table out, see docs/run/use-the-flowtable.md",
+		Fix: "exclude the flowtable's table from the saved ruleset; " +
+			"see " + advice.RepoURL + "docs/run/use-the-flowtable.md#hosts-that-save-their-rules",
 	})
 }
 

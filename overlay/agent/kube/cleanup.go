@@ -40,7 +40,7 @@ annotations and conditions on all Nodes and Pods. It is safe to repeat. If the k
 prefix cnikit.io, it also waits for agents with the label ` + referenceSelector + ` in any
 namespace. If agents remain after -wait, it fails and removes nothing.`,
 		Flags: func(f *flag.FlagSet) {
-			f.StringVar(&c.Kubeconfig, "kubeconfig", c.Kubeconfig, "kubeconfig `file` (default: the pod's service account)")
+			cli.PathVar(f, &c.Kubeconfig, "kubeconfig", c.Kubeconfig, "kubeconfig `file` (default: the pod's service account)")
 			f.StringVar(&own.namespace, "namespace", metav1.NamespaceSystem, "`name` of the agents' namespace")
 			f.StringVar(&own.selector, "selector", c.AgentSelector, "label `selector` of the agents' DaemonSet and pods")
 			f.DurationVar(&wait, "wait", 2*time.Minute, "fail if agents still exist after this `duration`")
@@ -48,7 +48,7 @@ namespace. If agents remain after -wait, it fails and removes nothing.`,
 		Run: func(ctx context.Context, stdout io.Writer) error {
 			if own.selector == "" {
 				return cli.Invalid("-selector", "", "is empty, so running agents cannot be found",
-					"give their label, such as app.kubernetes.io/name=mynet, or set Cluster.AgentSelector in the program")
+					"set it to their label, such as app.kubernetes.io/name=mynet, or set Cluster.AgentSelector in the program")
 			}
 
 			cleaner, err := newCleaner(c, stdout)
@@ -148,10 +148,10 @@ func (c cleaner) findAgent(ctx context.Context, users []agents) (obstacle string
 		case err != nil:
 			return "", err
 		case found != "" && user.selector != users[0].selector:
-			return found + ", and uses the keys with " + kubewatch.DefaultPrefix +
-				"; leave them to that network, and give this one its own Cluster.AnnotationPrefix", nil
+			return found + ", and uses annotation keys with the prefix " + kubewatch.DefaultPrefix + "; " +
+				"leave them to that network, and give this one its own Cluster.AnnotationPrefix", nil
 		case found != "":
-			return found + "; delete the DaemonSet of the agents first", nil
+			return found + "; delete the agents' DaemonSet first", nil
 		}
 	}
 	return "", nil
@@ -270,7 +270,7 @@ func (c cleaner) clean(ctx context.Context, resource string, leftoversOf func(ap
 		}
 	}
 	if len(failures) > 0 {
-		return fmt.Errorf("%d of %d %s are not cleaned, such as %w", len(failures), len(found), resource, failures[0])
+		return fmt.Errorf("%d of %d %s could not be cleaned up, such as %w", len(failures), len(found), resource, failures[0])
 	}
 	return nil
 }

@@ -39,6 +39,6 @@ clusters: [{name: c, cluster: {server: %q}}]`, server.URL), 0o600))
 	c, err := newCleaner(&Cluster{Kubeconfig: kubeconfig}, &out)
 	require.NoError(t, err)
 	err = c.run(t.Context(), agents{"kube-system", "app=mynet"}, 0)
-	require.ErrorContains(t, err, "1 of 3 nodes are not cleaned, such as nodes/refused")
+	require.Regexp(t, "1 of 3 nodes .* nodes/refused", err)
 	require.Equal(t, `nodes/last: removed annotation cnikit.io/tunnel="vni=1"`+"\n", out.String())
 }

@@ -13,5 +13,5 @@ func TestEventsNeedTheKubeSource(t *testing.T) {
 	cluster := &kube.Cluster{Events: true}
 	config := agent.Config{Features: []agent.Feature{cluster.Feature()}}
 	require.EqualError(t, agent.Run(t.Context(), config, "-source=file"),
-		"-events and -node-condition: write to Kubernetes; give -source kube as well, or leave them out")
+		"-events and -node-condition: need the Kubernetes API; set -source kube, or omit them")
 }

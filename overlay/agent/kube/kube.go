@@ -144,13 +144,13 @@ type feature struct {
 func (k *feature) define(f *flag.FlagSet) {
 	k.flags = f
 	f.StringVar(&k.kind, "source", k.kind, "`kind` of node source: kube (the Kubernetes API) or file")
-	f.StringVar(&k.Kubeconfig, "kubeconfig", k.Kubeconfig, "kubeconfig `file` (default: the pod's service account)")
+	cli.PathVar(f, &k.Kubeconfig, "kubeconfig", k.Kubeconfig, "kubeconfig `file` (default: the pod's service account)")
 	f.StringVar(&k.types, "address-types", k.types,
 		"comma-separated Node address `types`, preferred first: InternalIP, ExternalIP")
 	f.StringVar(&k.SiteLabel, "site-label", cmp.Or(k.SiteLabel, overlaykube.SiteLabel),
 		"`key` of the Node label that names its site; Nodes within a site use their private addresses")
-	f.StringVar(&k.PublicAddress, "public-address", k.PublicAddress, "public `address` of this Node behind NAT, or "+
-		"none if it only dials out; needs -advertise (default: keep the annotation)")
+	f.StringVar(&k.PublicAddress, "public-address", k.PublicAddress, "public `address` of this Node behind NAT, "+
+		"or none if it can only make outgoing connections; needs -advertise (default: keep the annotation)")
 	f.BoolVar(&k.Advertise, "advertise", k.Advertise,
 		"publish the tunnel's port, VNI, MTU and backend data as Node annotations; needs RBAC patch on nodes/status")
 	f.BoolVar(&k.Events, "events", k.Events,
@@ -181,7 +181,7 @@ func (k *feature) validate() error {
 	}
 	for _, other := range others {
 		if cli.Given(k.flags, other) {
-			return fmt.Errorf("-%s: has no meaning with -source %s; leave out one of the two", other, k.kind)
+			return fmt.Errorf("-%s: has no meaning with -source %s; omit one of them", other, k.kind)
 		}
 	}
 
@@ -191,9 +191,10 @@ func (k *feature) validate() error {
 	switch {
 	case k.Disabled && k.Advertise:
 		return errors.New(
-			`-advertise: the agent does not write the file of -source file; set the key "tunnel" of the node there`)
+			"-advertise: does not work with -source file, which the agent never writes; " +
+				`set the node's "tunnel" key in that file instead`)
 	case k.Disabled && (k.Events || k.Condition):
-		return errors.New("-events and -node-condition: write to Kubernetes; give -source kube as well, or leave them out")
+		return errors.New("-events and -node-condition: need the Kubernetes API; set -source kube, or omit them")
 	case k.Kubeconfig != "":
 		return cli.Absolute("-kubeconfig", k.Kubeconfig)
 	}
@@ -212,7 +213,7 @@ func (k *feature) validatePublic() error {
 		return cli.Invalid("-public-address", public, "is not a unicast address",
 			"write it like 203.0.113.1 or 203.0.113.1,2001:db8::1, or use none")
 	case !k.Advertise:
-		return errors.New("-public-address: the other nodes must learn it; give -advertise as well, " +
+		return errors.New("-public-address: must be published to the other nodes; set -advertise as well, " +
 			"or set the annotation " + k.prefix().Key(overlaykube.PublicAddressAnnotation) + " of the Node instead")
 	}
 	return nil
@@ -252,8 +253,8 @@ func (k *feature) newSource(log *slog.Logger, onError func(error)) (overlay.Sour
 func (k *feature) start(n *agent.Node) (h agent.Hooks, _ error) {
 	k.node = n
 	if k.source == nil && (k.Advertise || k.Events || k.Condition) {
-		return h, errors.New("-advertise, -events and -node-condition: need the Nodes of the API, but this agent has " +
-			"a source of its own; leave them out")
+		return h, errors.New("-advertise, -events and -node-condition: need Kubernetes Nodes, " +
+			"but this agent uses a custom node source; omit them")
 	}
 
 	if k.Advertise {

@@ -156,11 +156,12 @@ func TestCleanupRemovesNothingOnADoubt(t *testing.T) {
 		"its own agents run": {
 			cluster: &Cluster{AnnotationPrefix: ownPrefix}, flags: []string{"-selector", ownSelector, "-namespace=net"},
 			kind: "Pod", namespace: "net", agents: "mynet",
-			want: "pods/mynet still exists in the namespace net; delete the DaemonSet",
+			want: "pods/mynet still exists in the namespace net; delete",
 		},
 		"it shares the keys of the reference network": {
 			cluster: &Cluster{AgentSelector: ownSelector}, kind: "DaemonSet", namespace: "elsewhere", agents: "cnikit",
-			want: "daemonsets/cnikit still exists in the namespace elsewhere, and uses the keys with cnikit.io",
+			want: "daemonsets/cnikit still exists in the namespace elsewhere, " +
+				"and uses annotation keys with the prefix cnikit.io",
 		},
 		"it spells out the default prefix": {
 			cluster: &Cluster{AnnotationPrefix: "cnikit.io", AgentSelector: ownSelector},

@@ -103,7 +103,7 @@ func (s *settings) startEnforcing(n *agent.Node) (_ agent.Hooks, err error) {
 		},
 		Metrics: append(denialMetrics(p.enforcer, o), agent.Metric{
 			Name: "cnikit_policy_listed", Read: p.readListed,
-			Help: "Whether the lists of Pods, Namespaces and NetworkPolicies that the rules need are complete.",
+			Help: "Whether the agent has received all Pods, Namespaces and NetworkPolicies that its rules need.",
 		}),
 	}, nil
 }
@@ -258,10 +258,10 @@ func (p *policies) awaitRules(ctx context.Context, pod server.Attachment) error 
 	limited, cancel := context.WithTimeout(ctx, policyTimeout)
 	defer cancel()
 	if err := p.awaitSource(limited); err != nil {
-		return cni.Errorf(cni.CodeTryAgain, "the NetworkPolicies of the pod may have changed: %v", err)
+		return cni.Errorf(cni.CodeTryAgain, "cannot confirm that the pod's NetworkPolicies are up to date: %v", err)
 	}
 	if err := p.enforcer.Wait(limited, attachmentOf(pod)); err != nil {
-		return cni.Errorf(cni.CodeTryAgain, "%v; see the warnings of the agent", err)
+		return cni.Errorf(cni.CodeTryAgain, "%v; see the agent's warnings", err)
 	}
 	return p.gate.readmit(pod.Link) // the first policy list may have arrived while we waited
 }

@@ -74,9 +74,11 @@ func (x *explainFlags) define(f *flag.FlagSet) {
 
 	f.Var(&x.podCIDRs, "pod-cidrs", "with -f: `prefixes` assumed for pods without an IP (default: the Pod CIDRs of "+
 		"the manifests' Nodes, or "+usualPodCIDR4+" and "+usualPodCIDR6+")")
-	f.BoolVar(&x.ownNode, "network-policy-own-node", true, "with -f: assume this agent flag, as in the deployment")
-	f.BoolVar(&x.audit, "network-policy-audit", false, "with -f: assume this agent flag")
-	f.Var(&x.audited, "network-policy-audit-namespaces", "with -f: assume this agent flag with these `namespaces`")
+	f.BoolVar(&x.ownNode, "network-policy-own-node", true,
+		"with -f: assume that the agents run with this flag, as they do in the default deployment")
+	f.BoolVar(&x.audit, "network-policy-audit", false, "with -f: assume that the agents run with this flag")
+	f.Var(&x.audited, "network-policy-audit-namespaces",
+		"with -f: assume that the agents run with this flag set to these `namespaces`")
 }
 
 // execute runs the explain command: it answers from the manifests of -f, or else asks the running agent. After printing
@@ -106,7 +108,7 @@ func (x *explainFlags) execute(ctx context.Context, call *agent.Invocation) erro
 	}
 
 	if errors.Is(err, os.ErrNotExist) && len(x.files) == 0 {
-		return fmt.Errorf("%w; without an agent, give manifests with -f", err)
+		return fmt.Errorf("%w; without an agent, pass manifests with -f", err)
 	}
 	if err != nil && len(x.files) > 0 {
 		return linePerFault(err)
@@ -182,7 +184,7 @@ func (x *explainFlags) rejectManifestFlags() error {
 		"pod-cidrs", "network-policy-own-node", "network-policy-audit", "network-policy-audit-namespaces",
 	} {
 		if cli.Given(x.flags, name) {
-			return fmt.Errorf("-%s: the running agent has its own value; give -f as well, or leave it out", name)
+			return fmt.Errorf("-%s: needs -f, because the running agent uses its own value; add -f, or omit this flag", name)
 		}
 	}
 	return nil
@@ -256,7 +258,8 @@ func parseEnd(argument, value, namespace string) (policy.End, error) {
 	const letters = "abcdefghijklmnopqrstuvwxyz0123456789-./"
 	switch {
 	case strings.Contains(value, ":"), looksLikeIPv4:
-		return policy.End{}, fmt.Errorf("%s=%q: is not an address; write one without port and length, such as 10.244.1.5",
+		return policy.End{}, fmt.Errorf(
+			"%s=%q: is not an address; write one without a port or prefix length, such as 10.244.1.5",
 			argument, value)
 	case namespace == "" || name == "" || strings.Trim(strings.ToLower(value), letters) != "":
 		return policy.End{}, fmt.Errorf("%s=%q: is not a pod or an address; write it like shop/web or 10.244.1.5",
@@ -268,7 +271,7 @@ func parseEnd(argument, value, namespace string) (policy.End, error) {
 // addFile takes a value of the flag -f.
 func (x *explainFlags) addFile(path string) error {
 	if path == "" {
-		return errors.New("it is empty; give a file, a directory or -")
+		return errors.New("it is empty; pass a file, a directory or -")
 	}
 	x.files = append(x.files, path)
 	return nil

@@ -39,8 +39,8 @@ func explainPages(p *policies) map[string]http.Handler {
 		var answer policy.Explanation
 		q, err := parseQuestion(r.URL.Query())
 		if p == nil {
-			err = errors.New("the agent does not enforce policies; run it with -network-policy, " +
-				"or give manifests to its own explain with -f")
+			err = errors.New("the agent does not enforce policies; " +
+				"run it with -network-policy, or pass manifests to the agent's explain command with -f")
 		}
 		if err == nil {
 			answer, err = p.explain(r.Context(), q, r.URL.Query().Get("namespace"))
@@ -149,7 +149,7 @@ func (l *lookup) resolveEnd(ctx context.Context, end *policy.End) (*corev1.Pod, 
 	if kind, name, qualified := strings.Cut(end.Name, "/"); qualified {
 		if kindOf(kind) != "Pod" {
 			return nil, fmt.Errorf("%s/%s: the running agent reads neither workloads nor Services; "+
-				"name a pod, or give manifests to the agent's own explain with -f", end.Namespace, end.Name)
+				"name a pod, or pass manifests to the agent's explain command with -f", end.Namespace, end.Name)
 		}
 		end.Name = name
 	}

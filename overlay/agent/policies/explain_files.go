@@ -87,7 +87,8 @@ func (s *scenario) explainAll(q policy.Question) (policy.Explanation, error) {
 	e := answers[0]
 	for _, other := range answers[1:] {
 		if c, found := findDifference(e, other); found {
-			e.Notes = append(e.Notes, fmt.Sprintf("the pods of a StatefulSet differ: from %s to %s it is %s; name one pod",
+			e.Notes = append(e.Notes, fmt.Sprintf(
+				"the verdict differs between the pods of a StatefulSet: from %s to %s it is %s; name one pod",
 				cmp.Or(c.From.Name, c.From.Address.String()), cmp.Or(c.To.Name, c.To.Address.String()), c.Verdict))
 			e.Verdict = policy.Unknown
 			for i := range e.Connections {
@@ -141,7 +142,7 @@ func (s *scenario) explain(q policy.Question) (policy.Explanation, error) {
 	s.warnOfIdlePolicies(e)
 	s.warnOfServices(e, to)
 	if e.Verdict == policy.Unknown {
-		s.note("for a verdict, name pods, add their manifests with addresses, or give narrower -pod-cidrs")
+		s.note("to get a verdict, name specific pods, add manifests with their IPs, or set narrower -pod-cidrs")
 	}
 
 	e.Notes = append(e.Notes, s.notes...)
@@ -250,7 +251,7 @@ func (s *scenario) assumePodCIDRs(q *policy.Question, from, to *corev1.Pod) (any
 		}
 		end.Within = prefixes(usual...)
 		if s.hasBlocks(netip.Addr.IsValid) {
-			s.note("pods without an address are assumed to be in %s; give -pod-cidrs for another range",
+			s.note("pods without an address are assumed to be in %s; set -pod-cidrs for another range",
 				strings.Join(usual, " and "))
 		}
 		return policy.End{Namespace: end.Namespace, Name: end.Name, Within: prefixes("0.0.0.0/0", "::/0")}
@@ -328,7 +329,7 @@ func (s *scenario) cluster() policy.Cluster {
 func (s *scenario) warnOfAddresses(e policy.Explanation, anywhere policy.Question) {
 	if other, err := policy.Explain(s.cluster(), anywhere); err == nil {
 		if _, found := findDifference(e, other); found {
-			s.warn("the verdict depends on the addresses of the pods, which are assumed; give -pod-cidrs")
+			s.warn("the verdict depends on pod IPs that are not in the manifests; set -pod-cidrs")
 		}
 	}
 }
@@ -345,18 +346,19 @@ func (s *scenario) warnOfGaps(e policy.Explanation) {
 	for _, end := range []policy.End{c.From, c.To} {
 		if byLabels && end.Name != "" && !end.HostNetwork &&
 			!slices.ContainsFunc(s.Namespaces, func(n policy.Namespace) bool { return n.Name == end.Namespace }) {
-			s.warn("the manifests lack the Namespace %s, so it has only the label %s", end.Namespace, corev1.LabelMetadataName)
+			s.warn("the manifests lack the Namespace %s, so it is assumed to have only the label %s",
+				end.Namespace, corev1.LabelMetadataName)
 		}
 	}
 
 	mayBeNode := c.To.Name == "" || c.To.HostNetwork
 	if len(s.Nodes) == 0 && mayBeNode &&
 		slices.ContainsFunc(peers, func(p policy.ClusterPeer) bool { return p.Nodes != nil }) {
-		s.warn("the manifests lack Nodes, so peers with nodes do not match any address")
+		s.warn("the manifests contain no Nodes, so peers that select nodes match no address")
 	}
 
 	if len(s.Policies)+len(s.ClusterPolicies) == 0 {
-		s.warn("the manifests do not have any policy")
+		s.warn("the manifests contain no policy")
 	}
 }
 
@@ -373,7 +375,7 @@ func (s *scenario) warnOfIdlePolicies(e policy.Explanation) {
 	for _, p := range s.Policies {
 		switch {
 		case !slices.ContainsFunc(namespaces, func(n policy.Namespace) bool { return n.Name == p.Namespace }):
-			s.warn("NetworkPolicy %s/%s is in a namespace that the manifests do not have; correct it, or add the Namespace",
+			s.warn("NetworkPolicy %s/%s is in a namespace that is not in the manifests; correct it, or add the Namespace",
 				p.Namespace, p.Name)
 		case (p.Namespace == c.From.Namespace || p.Namespace == c.To.Namespace) && !s.hasPod(p.Namespace, p.Pods):
 			s.warn("NetworkPolicy %s/%s does not select any pod of the manifests; correct its podSelector, or add the pod",
@@ -386,7 +388,8 @@ func (s *scenario) warnOfIdlePolicies(e policy.Explanation) {
 			return p.MaySelect(n) && (len(p.Pods) == 0 || s.hasPod(n.Name, p.Pods))
 		}
 		if len(p.Ingress)+len(p.Egress) > 0 && !slices.ContainsFunc(namespaces, selects) {
-			s.warn("ClusterNetworkPolicy %s does not select anything in the manifests; correct its subject, or add that", p.Name)
+			s.warn("ClusterNetworkPolicy %s does not select anything in the manifests; "+
+				"correct its subject, or add the pods that it selects", p.Name)
 		}
 	}
 }
@@ -434,7 +437,7 @@ func (s *scenario) warnOfServices(e policy.Explanation, to *corev1.Pod) {
 			target := formatPort(p.TargetPort.String(), p.Protocol)
 			if serves(service, to.Namespace, to.Labels) && formatPort(p.Port, p.Protocol) == c.Port &&
 				target != c.Port && p.TargetPort.String() != "0" {
-				s.warn("%s is a port of the Service %s/%s, and policies see its targetPort; ask for %s", c.Port,
+				s.warn("%s is a port of the Service %s/%s, but policies see its targetPort; ask about %s", c.Port,
 					service.Namespace, service.Name, target)
 			}
 		}

@@ -28,7 +28,7 @@ func TestExplainTakesTheKindsOfKubectl(t *testing.T) {
 		"shop/deploy/web statefulsets/db sql": {0, "allowed"},
 		"job/report db sql":                   {0, "allowed"},
 		"cj/report db sql":                    {2, "denied"},
-		"sts/db po/db-0 sql":                  {1, "the pods of a StatefulSet differ"},
+		"sts/db po/db-0 sql":                  {1, "the pods of a StatefulSet"},
 		"ds/web db sql":                       {1, "shop/ds/web: is not a pod or a workload"},
 		"web services/database 1":             {1, "it is a Service"},
 		"web db sql -n ..":                    {1, "is not the name of a namespace"},
@@ -45,17 +45,17 @@ func TestExplainDoesNotGuessBehindATranslatedAddress(t *testing.T) {
 	const api = "{apiVersion: v1, kind: Service, metadata: {name: kubernetes, namespace: default}, " +
 		"spec: {clusterIP: 10.43.0.1}}"
 	requireOutcomes(t, shop, map[string]outcome{
-		"db 10.43.7.7 80":                 {1, "that have the Service default/kubernetes"},
+		"db 10.43.7.7 80":                 {1, "the Service default/kubernetes"},
 		"web 10.43.7.7 80 -expect denied": {1, "ingress unknown"},
 		"db 100.64.0.9 80":                {1, "may be the address of a Service"},
 		"db fd00:10:96::9 80":             {1, "may be the address of a Service"},
 		"db 10.43.7.7 icmp":               {0, "allowed"},
-		"db 203.0.113.9 30080":            {0, "this holds unless a Service"},
+		"db 203.0.113.9 30080":            {0, "unless a Service"},
 	})
 	requireOutcomes(t, shop+withFile(t, api), map[string]outcome{
 		"db 10.43.255.7 80":   {1, "since the Service kubernetes has 10.43.0.1"},
-		"db 10.44.0.7 80":     {0, "this holds unless a Service"},
-		"web 10.44.0.7 80":    {2, "this holds unless a Service"},
+		"db 10.44.0.7 80":     {0, "unless a Service"},
+		"web 10.44.0.7 80":    {2, "unless a Service"},
 		"db 10.44.0.7 30080":  {1, "may be a NodePort"},
 		"db fd00:10:96::9 80": {1, "may be the address of a Service"},
 	})

@@ -37,7 +37,7 @@ func serves(service *corev1.Service, namespace string, l labels.Set) bool {
 
 // hintFor suggests a backend pod and port to ask about instead of the Service.
 func (s *scenario) hintFor(service *corev1.Service) string {
-	hint := "policies see the pod behind it, so ask for that pod and its targetPort"
+	hint := "policies see the pod behind it, so ask about that pod and its targetPort"
 	var names []string
 	for _, p := range s.Pods {
 		if serves(service, p.Namespace, p.Labels) && !hasFinished(p) {
@@ -156,12 +156,12 @@ func (s *scenario) errMissing(end policy.End, name string) error {
 		}
 	}
 
-	hint := "add its manifest with -f, or give an address"
+	hint := "add its manifest with -f, or use an IP address"
 	if known := append(elsewhere, here...); len(known) > 0 {
-		hint = "they have " + strings.Join(known[:min(len(known), 5)], ", ")
+		hint = "they contain " + strings.Join(known[:min(len(known), 5)], ", ")
 	}
 	if strings.Contains(name, ".") {
-		hint = "policies do not see names in DNS, so give an address for a host; " + hint
+		hint = "policies do not match DNS names, so use the host's IP address; " + hint
 	}
 	for _, service := range s.Services {
 		inDNS := strings.HasPrefix(name+".", service.Name+"."+service.Namespace+".")
@@ -274,7 +274,7 @@ func (s *scenario) addPodOf(w manifest.Workload, name string, other *corev1.Pod)
 				index++
 			}
 		} else if !hasOrdinal(w, index) {
-			s.warn("the StatefulSet %s/%s does not have the pod %s with its replicas", w.Namespace, w.Name, name)
+			s.warn("the replicas of the StatefulSet %s/%s do not include the pod %s", w.Namespace, w.Name, name)
 		}
 		p.Name = fmt.Sprint(w.Name, "-", index)
 		p.Labels[podNameLabel] = p.Name

@@ -62,7 +62,7 @@ func hasFinished(p *corev1.Pod) bool {
 }
 
 func errFinished(p *corev1.Pod) error {
-	return fmt.Errorf("pod %s/%s: has finished, and does not have an address; name a running pod", p.Namespace, p.Name)
+	return fmt.Errorf("pod %s/%s: has finished, and has no IP; name a running pod", p.Namespace, p.Name)
 }
 
 // hostAddresses returns the node IPs in a Pod's status.
@@ -114,9 +114,9 @@ func (all nodeList) noteTunnelSource(e *policy.Explanation) {
 	toPod := to.Name != "" && !to.HostNetwork
 	mayCrossNodes := from.Node == "" || from.Node != to.Node
 	if from.HostNetwork && toPod && mayCrossNodes && !slices.Contains(sender.tunnelAddresses(), from.Address) {
-		note := "through a tunnel, a node sends from the first address of its Pod CIDR, and otherwise from its own"
+		note := "a node's source IP is the first address of its Pod CIDR through a tunnel, and otherwise its node IP"
 		if addresses := sender.tunnelAddresses(); len(addresses) > 0 {
-			note += "; ask for " + strings.ReplaceAll(text.Cell(addresses), ",", " or ")
+			note += "; ask about " + strings.ReplaceAll(text.Cell(addresses), ",", " or ")
 		}
 		e.Notes = append(e.Notes, note)
 	}

@@ -37,15 +37,16 @@ func (f dnatHints) qualifyVerdict(e *policy.Explanation) {
 
 	doubt := f.suspectDNAT(c.To, c.Port)
 	if doubt == "" {
-		e.Notes = append(e.Notes, fmt.Sprintf("this holds unless a Service or a hostPort forwards %s of %v to a pod",
+		e.Notes = append(e.Notes, fmt.Sprintf(
+			"this verdict applies unless a Service or a hostPort forwards %s of %v to a pod",
 			c.Port, c.To.Address))
 		return
 	}
 
 	e.Verdict, c.Verdict = policy.Unknown, policy.Unknown
 	c.Ingress = policy.Decision{Verdict: policy.Unknown, Reason: doubt}
-	e.Notes = append(e.Notes, "in both directions, policies see the pod behind a Service or a hostPort; "+
-		"ask for that pod and its own port")
+	e.Notes = append(e.Notes,
+		"in both directions, policies see the pod behind a Service or a hostPort; ask about that pod and its own port")
 }
 
 // suspectDNAT returns why a destination may be DNATed, or "".
@@ -68,8 +69,8 @@ func (f dnatHints) suspectDNAT(to policy.End, port string) string {
 	}
 
 	if private {
-		return fmt.Sprintf("%v may be the address of a Service; to rule that out, give manifests with -f "+
-			"that have the Service default/kubernetes and its clusterIPs", to.Address)
+		return fmt.Sprintf("%v may be the address of a Service; to rule that out, "+
+			"pass manifests with -f that include the Service default/kubernetes and its clusterIPs", to.Address)
 	}
 	return ""
 }

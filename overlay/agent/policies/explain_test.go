@@ -52,7 +52,7 @@ func TestExplainTheManifestsOfARepository(t *testing.T) {
 		"db-0 db-0 22":                      {0, "reaches itself"},
 		"web web 80":                        {2, "to pod shop/web#2"},
 		"web 203.0.113.9 443":               {0, "by egress[0] of NetworkPolicy shop/web"},
-		"web 2001:db8::1 443":               {2, "does not have 2001:db8::1"},
+		"web 2001:db8::1 443":               {2, "not contain 2001:db8::1"},
 		"web 10.96.7.7 443":                 {1, "10.96.7.7 may be the address of a Service"},
 		"db web 80":                         {2, "assumed to be in 10.244.0.0/16"},
 		"db web 80 -pod-cidrs=192.0.2.0/25": {0, "allowed"},
@@ -71,10 +71,10 @@ func TestExplainTheManifestsOfARepository(t *testing.T) {
 		"web database 15432":      {1, "such as shop/db sql/tcp"},
 		"web svc/database 1":      {1, "it is a Service"},
 		"web database.shop.svc 1": {1, "it is a Service"},
-		"web example.com 443":     {1, "policies do not see names in DNS"},
+		"web example.com 443":     {1, "DNS names"},
 		"report db sql":           {1, "is a CronJob and a Job; write it like shop/cronjob/report"},
-		"exporter db sql":         {1, "they have monitoring/exporter"},
-		"web db http":             {1, "give a number, or one of sql"},
+		"exporter db sql":         {1, "monitoring/exporter"},
+		"web db http":             {1, "or one of sql"},
 		"web 10.0.0.1:80 80":      {1, "is not an address"},
 		"web 10.0.0.0/8 80":       {1, "is not an address"},
 		"web shop/ 80":            {1, "is not a pod or an address"},
@@ -89,11 +89,11 @@ func TestExplainADumpOfACluster(t *testing.T) {
 		"web-x db sql":                {0, "(fd00:1::5 on a)"},
 		"10.244.1.5 db sql":           {0, "pod shop/web-x"},
 		"192.0.2.1 web-x 80":          {0, "a node always reaches its own pods"},
-		"192.0.2.2 web-x 80":          {0, "first address of its Pod CIDR, and otherwise from its own; ask for 10.244.2.0"},
+		"192.0.2.2 web-x 80":          {0, "ask about 10.244.2.0"},
 		"10.244.1.1 web-x 80":         {0, "a node always reaches its own pods"},
 		"10.244.2.0 web-x 80":         {2, "node b (10.244.2.0)"},
 		"proxy web-x 80 -family=ipv4": {1, "allowed at 192.0.2.2, denied at 10.244.2.0"},
-		"web-x 192.0.2.1 80":          {2, "except: the block 0.0.0.0/0 excepts 192.0.2.0/24"},
+		"web-x 192.0.2.1 80":          {2, "except: the CIDR 0.0.0.0/0 excludes 192.0.2.0/24"},
 		"db 192.0.2.1 22":             {2, `Deny by egress[0] "ssh" of ClusterNetworkPolicy control-plane (tier Admin)`},
 		"db 192.0.2.2 22":             {0, "no cluster rule denies it"},
 		"done db sql":                 {1, "has finished"},
@@ -115,20 +115,20 @@ func TestExplainDoesNotSucceedOnAGuess(t *testing.T) {
 			"web db sql":                  {0, "allowed"},
 			"web db 22":                   {2, "denied"},
 			"web db 22 -expect denied":    {0, "denied"},
-			"web db 15432 -expect denied": {1, "a port of the Service shop/database, and policies see its targetPort"},
+			"web db 15432 -expect denied": {1, "a port of the Service shop/database"},
 
 			"10.244.3.3 db 22 -expect denied":         {1, "the address is in the Pod CIDRs"},
 			"db fd00:10:244::9 22":                    {1, "the address is in the Pod CIDRs"},
 			"10.244.3.3 db 22 -pod-cidrs=10.1.0.0/16": {2, "denied"},
 
 			"db 10.96.0.10 53/udp":                              {1, "may be the address of a Service"},
-			"db web 80 -expect denied":                          {1, "the addresses of the pods, which are assumed"},
+			"db web 80 -expect denied":                          {1, "depends on pod IPs"},
 			"db web 80 -expect denied -pod-cidrs=10.244.0.0/16": {0, "denied"},
 		},
 		queue + "{podSelector: {matchLabels: {apps.kubernetes.io/pod-index: '5'}}, ingress: [{}]}": {
 			"web q 22 -expect denied":   {1, "from web to q-5 it is allowed"},
 			"web q-1 22 -expect denied": {0, "denied"},
-			"web q-6 22 -expect denied": {1, "does not have the pod q-6"},
+			"web q-6 22 -expect denied": {1, "not include the pod q-6"},
 		},
 		queue + "{podSelector: {matchLabels: {statefulset.kubernetes.io/pod-name: q-0}}, ingress: [{}]}": {
 			"web q 22 -expect denied": {0, "to pod shop/q-1"},
@@ -178,8 +178,8 @@ func TestExplainInJSON(t *testing.T) {
 
 func TestExplainWithoutAnAgent(t *testing.T) {
 	requireOutcomes(t, "-socket testdata/none", map[string]outcome{
-		"web db 80":                       {1, "without an agent, give manifests with -f"},
-		"web db 80 -network-policy-audit": {1, "the running agent has its own value"},
+		"web db 80":                       {1, "without an agent"},
+		"web db 80 -network-policy-audit": {1, "-network-policy-audit: needs -f"},
 	})
 }
 

@@ -61,7 +61,7 @@ func (p *policies) enforcementGaps() (found reconcile.Findings) {
 		found = append(found, reconcile.Finding{
 			Code: codes.KubeProxyIPVS, Subject: link.Name,
 			Message: "connections through Services bypass the NetworkPolicies of this node, because kube-proxy uses IPVS",
-			Fix:     "use its mode nftables or iptables",
+			Fix:     "switch kube-proxy to nftables or iptables mode",
 		})
 	}
 	return found
@@ -76,8 +76,8 @@ func (p *policies) pluginFindings() reconcile.Findings {
 
 	return reconcile.Findings{{
 		Code:    codes.PluginWithoutNotices,
-		Message: "new pods are not isolated until the kubelet reports their addresses",
-		Fix:     `add {"type": "` + conflist.NoticesType + `"} behind the first plugin of the conflist's template`,
+		Message: "policies do not protect new pods until the kubelet reports their IPs",
+		Fix:     `add {"type": "` + conflist.NoticesType + `"} after the first plugin of the conflist's template`,
 	}}
 }
 

@@ -262,7 +262,8 @@ func (g *gate) release(pod policy.Attachment) error {
 	defer g.mu.Unlock()
 
 	if !g.isOpen(pod.Namespace) {
-		return cni.Errorf(cni.CodeTryAgain, "the namespace %s has just got a policy", pod.Namespace)
+		return cni.Errorf(cni.CodeTryAgain,
+			"a policy was just added for the namespace %s, so the pod must wait for its rules", pod.Namespace)
 	}
 	return g.guard.Release(pod.Addresses...)
 }
@@ -328,8 +329,7 @@ func (g *gate) failClosed(ctx context.Context) error {
 
 	done, err := g.enforcer.Shut(ctx, last)
 	if done {
-		g.config.Log.Warn("the rules for NetworkPolicies are lost, " +
-			"so isolated pods are closed until the API server has answered")
+		g.config.Log.Warn("the NetworkPolicy rules were lost, so isolated pods are blocked until the API server answers")
 	}
 	return err
 }
@@ -360,7 +360,7 @@ func (g *gate) writeTables(ctx context.Context) error {
 		return slices.Collect(maps.Values(g.restricted))
 	})
 	if err != nil {
-		return fmt.Errorf("pods may bypass NetworkPolicies with other addresses: %w", err)
+		return fmt.Errorf("pods may bypass NetworkPolicies by spoofing IPs: %w", err)
 	}
 	return nil
 }

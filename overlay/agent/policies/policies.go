@@ -105,8 +105,7 @@ func (s *settings) configure(c *agent.Config) error {
 			"use -source kube, or -network-policy=false")
 	case s.Publish && !s.on && (s.flags == nil || !cli.Given(s.flags, "network-policy")):
 		// An explicit -network-policy=false is no mistake: operators append it to the flags of the manifest.
-		return errors.New("-network-policy-publish: only policies need the addresses; " +
-			"set -network-policy as well, or leave it out")
+		return errors.New("-network-policy-publish: needs -network-policy; set that too, or omit this flag")
 	}
 
 	c.Serve.Gate = c.Serve.Gate || s.on
@@ -124,7 +123,7 @@ func (s *settings) start(n *agent.Node) (agent.Hooks, error) {
 	// Remove an earlier agent's rules, which would isolate the next pods that get the same IPs.
 	return agent.Hooks{PrivatePages: explainPages(nil), Run: func(ctx context.Context) error {
 		if err := remove(ctx, n.Config()); err != nil {
-			n.Config().Log.Warn("rules of an earlier agent with -network-policy may remain", "error", err)
+			n.Config().Log.Warn("the NetworkPolicy rules of a previous agent may still be in place", "error", err)
 		}
 		return nil
 	}}, nil
@@ -214,10 +213,10 @@ func (o Options) auditNotes() reconcile.Findings {
 	note := reconcile.Finding{Level: reconcile.Note, Code: codes.PolicyAudit}
 	switch {
 	case o.Audit.All:
-		note.Message = "audit mode: no policy is enforced; denied packets are counted and logged, and pass"
+		note.Message = "audit mode: no policy is enforced; denied packets are counted and logged, but not dropped"
 	case o.audits():
-		note.Message = "audit mode: denied packets are counted and logged, and pass, for the pods of the namespaces " +
-			strings.Join(o.audited(), ", ")
+		note.Message = "audit mode: denied packets are counted and logged, but not dropped, " +
+			"for pods in the namespaces " + strings.Join(o.audited(), ", ")
 	default:
 		return nil
 	}
@@ -270,7 +269,7 @@ var _ flag.Value = (*logGroup)(nil)
 func (g *logGroup) Set(text string) error {
 	n, err := strconv.ParseUint(text, 10, 16)
 	if err != nil || n == 0 {
-		return errors.New("is not a group of nflog; write a number from 1 to 65535")
+		return errors.New("is not an nflog group; write a number from 1 to 65535")
 	}
 	*g = logGroup(n)
 	return nil

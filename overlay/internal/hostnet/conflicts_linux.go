@@ -68,8 +68,8 @@ func (c conflict) finding(conn Reader, pods *PodIndex) reconcile.Finding {
 	switch {
 	case c.route.Table != unix.RT_TABLE_MAIN:
 		code = codes.PolicyRoute
-		fix = fmt.Sprintf("have the main table asked first for the cluster's whole pod range; for that node alone, "+
-			`"ip rule add to %v lookup main priority %d" does it`, c.cidr, max(c.rule-1, 1))
+		fix = fmt.Sprintf("add a routing rule that looks up the main table first for the cluster's whole pod range; "+
+			`for that node alone, run "ip rule add to %v lookup main priority %d"`, c.cidr, max(c.rule-1, 1))
 	case c.route.Dst == c.cidr && c.route.Gateway.IsValid():
 		code = codes.DuplicateRoute
 	}
@@ -81,9 +81,9 @@ func (c conflict) finding(conn Reader, pods *PodIndex) reconcile.Finding {
 
 	return reconcile.Finding{
 		Code: code, Subject: c.route.Dst.String(),
-		Message: fmt.Sprintf("route %s: not of this network, but preferred to %v, the pods of node %q",
+		Message: fmt.Sprintf("route %s: belongs to another program, and overrides our route to %v, the pods of node %q",
 			route, c.cidr, pods.Owner(c.cidr)),
-		Fix: "delete it if it is a left-over, or " + fix,
+		Fix: "delete it if it is a leftover, or " + fix,
 	}
 }
 

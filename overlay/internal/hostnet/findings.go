@@ -13,7 +13,7 @@ import (
 func RouteTaken(dst netip.Prefix, metric int) error {
 	return reconcile.Finding{
 		Code: codes.DuplicateRoute, Subject: dst.String(),
-		Message: fmt.Sprintf("route to %v: a route that is not ours has this destination and metric %d", dst, metric),
+		Message: fmt.Sprintf("route to %v: another program's route already has this destination and metric %d", dst, metric),
 		Fix:     "remove it, or give it another metric",
 	}
 }
@@ -66,9 +66,9 @@ func (o Obstacle) Finding() reconcile.Finding {
 func NoUnderlay(own netip.Addr) Obstacle {
 	return Obstacle{
 		Code: codes.UnderlayAddress, Subject: own.String(), Key: "underlay", Value: own,
-		Reason: "no link of this node has the address",
-		Fix: "give the node the address that the other nodes use for it, or correct the node's record; " +
-			"behind NAT it needs the private address of this host, too",
+		Reason: "no interface on this host has this address",
+		Fix: "add the address that the other nodes use to an interface, or correct the node's record; " +
+			"behind NAT, the record also needs this host's private address",
 	}
 }
 
@@ -85,7 +85,7 @@ func MTUTooLarge(mtu int, link string, linkMTU, overhead int) Obstacle {
 func NameTaken(name, kind string) Obstacle {
 	return Obstacle{
 		Code: codes.DeviceTaken, Subject: name, Key: "device", Value: name,
-		Reason: fmt.Sprintf("a %s link that is not ours has the name", kind),
+		Reason: fmt.Sprintf("another program's %s link already has this name", kind),
 		Fix:    "remove or rename it, or use another name",
 	}
 }

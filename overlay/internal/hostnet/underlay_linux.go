@@ -134,7 +134,7 @@ func DownLinks(uplinks ...Uplink) (found reconcile.Findings) {
 		var state, fix string
 		switch {
 		case l.Flags&unix.IFF_UP == 0:
-			state, fix = "is down", fmt.Sprintf(`set it up, as by "ip link set %s up"`, l.Name)
+			state, fix = "is down", fmt.Sprintf(`run "ip link set %s up"`, l.Name)
 		case l.Flags&unix.IFF_RUNNING == 0:
 			state, fix = "has no carrier", "check its cable, its switch, or its member links"
 		default:

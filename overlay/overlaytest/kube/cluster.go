@@ -238,7 +238,8 @@ func (c *Cluster) Uninstall(n *overlaytest.Node, file string) error {
 	agent.Container = agent.manifest.pod().Containers[0]
 	probed := cmp.Or(agent.StartupProbe, agent.ReadinessProbe, agent.LivenessProbe) != nil
 	if probed || !slices.Contains(agent.command(), "wait") {
-		c.t.Fatalf("%s: the rollout would not end with clean nodes; remove the probes, and set args to [wait]", file)
+		c.t.Fatalf(
+			"%s: the uninstall rollout would not show when the nodes are clean; remove the probes, and set args to [wait]", file)
 	}
 	return agent.runInitContainers()
 }

@@ -242,7 +242,7 @@ func checkResources(f *faults, r corev1.ResourceRequirements) {
 	for name, request := range r.Requests {
 		field := "requests." + string(name)
 		limit, limited := r.Limits[name]
-		f.addIf(limited && request.Cmp(limit) > 0, field, &request, "exceeds its limit; raise that")
+		f.addIf(limited && request.Cmp(limit) > 0, field, &request, "exceeds its limit; raise the limit")
 		capacity, known := smallNode[name]
 		f.addIf(known && request.Cmp(capacity) > 0, field, &request, "does not fit a small node; check the unit")
 	}

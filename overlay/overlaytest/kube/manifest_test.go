@@ -112,7 +112,7 @@ func (t *trial) Fatal(args ...any) {
 func TestTheAgentGetsOnlyWhatItsFilesGrant(t *testing.T) {
 	testenv.Long(t)
 	cnitest.Need(t, "bridge", "veth")
-	const ended = "has ended by itself"
+	const ended = "exited unexpectedly"
 	for _, c := range []struct{ from, to, want string }{
 		{"", "", "^$"},
 		{"command: [/bin/custom-agent]", "", "^$"},

@@ -61,7 +61,7 @@ func (g *Guard) Remove() error {
 func (g *Guard) Watch(ctx context.Context, changed func()) error {
 	ns, err := netns.Current()
 	if err != nil {
-		return fmt.Errorf("watch the source addresses of pods: %w", err)
+		return fmt.Errorf("watch the anti-spoofing rules: %w", err)
 	}
 	defer func() { _ = ns.Close() }()
 
@@ -87,7 +87,7 @@ func (g *Guard) Release(addrs ...netip.Addr) error {
 
 	for _, a := range addrs {
 		if err := ignoreUnsupported(w.Purge(a.AsSlice())); err != nil {
-			return fmt.Errorf("take %s out of the rules of policies: %w", a, err)
+			return fmt.Errorf("remove %s from the policy rules: %w", a, err)
 		}
 	}
 	return nil
@@ -110,7 +110,7 @@ func (g *Guard) withTable(bridged bool, do func(*table) error) error {
 		err = do(newTable(conn, bridged, g.Audit))
 	}
 	if err != nil {
-		return fmt.Errorf("keep the source addresses of pods: %w", err)
+		return fmt.Errorf("maintain the anti-spoofing rules: %w", err)
 	}
 	return nil
 }

@@ -9,7 +9,7 @@ import (
 	"net/netip"
 )
 
-var errUnsupported = fmt.Errorf("the guard of addresses needs Linux: %w", errors.ErrUnsupported)
+var errUnsupported = fmt.Errorf("anti-spoofing needs Linux: %w", errors.ErrUnsupported)
 
 // Restrict is not supported on this platform.
 func (g *Guard) Restrict(Link) error { return errUnsupported }

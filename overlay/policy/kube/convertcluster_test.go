@@ -57,7 +57,7 @@ func TestUnreadableRulesFailClosed(t *testing.T) {
 		`"to":[{"namespaces":{},"nodes":{}}]`:      "exactly one of",
 		`"to":[{"networks":["010.0.0.0/8"]}]`:      `networks has "010.0.0.0/8"`,
 		`"to":"all"`:                               "wrong type",
-		`"to":[]`:                                  "does not have peers",
+		`"to":[]`:                                  "no peers",
 		`"from":[{"namespaces":{}}]`:               `list them in "to"`,
 		to + `,"ports":[{"portNumber":{}}]`:        `unknown field "ports"`,
 		to + `,"protocols":[{"icmp":{}}]`:          `unknown field "protocols[0].icmp"`,

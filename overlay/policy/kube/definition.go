@@ -154,7 +154,7 @@ func (j *join) watchServedAPI(ctx context.Context, o servedAPI) {
 		j.run.report(clusterPlural, kubewatch.Failure{Cause: o.unknown, Err: reconcile.Finding{
 			Code: codes.CRDVersion, Subject: clusterPlural,
 			Message: fmt.Sprintf("watch %s: the CRD serves the versions %s", clusterPlural, o.unknown),
-			Fix:     fmt.Sprintf("let it serve one of %v, or upgrade this program", clusterVersions()),
+			Fix:     fmt.Sprintf("install a CRD that serves one of %v, or upgrade this program", clusterVersions()),
 		}})
 	case o.guessed:
 		for {

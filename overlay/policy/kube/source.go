@@ -83,27 +83,27 @@ func New(cfg *rest.Config, o Options) (*Source, error) {
 	switch {
 	case cfg != nil:
 		if _, _, err := rest.DefaultServerUrlFor(cfg); err != nil {
-			return nil, fmt.Errorf("make a source of NetworkPolicies: Host=%q: %w; write it like https://192.0.2.1:6443",
+			return nil, fmt.Errorf("create a source of NetworkPolicies: Host=%q: %w; write it like https://192.0.2.1:6443",
 				cfg.Host, err)
 		}
 		cfg = rest.CopyConfig(cfg)
 	case !o.Informers.complete():
-		return nil, errors.New("make a source of NetworkPolicies: the configuration of the API server is nil; " +
-			"use Config of package overlay/kube")
+		return nil, errors.New(
+			"create a source of NetworkPolicies: the configuration of the API server is nil; use Config of package overlay/kube")
 	}
 
 	if o.Node == "" && o.Informers.NodePods != nil {
-		return nil, errors.New("make a source of NetworkPolicies: Node is empty, and Informers.NodePods needs it; " +
-			"use the name of this node")
+		return nil, errors.New(
+			"create a source of NetworkPolicies: Node is empty, and Informers.NodePods needs it; use the name of this node")
 	}
 	if o.Node == "" && (o.OnPeers != nil || o.PodCIDRs != nil || o.Publisher != nil) {
-		return nil, errors.New("make a source of NetworkPolicies: Node is empty, and OnPeers, " +
+		return nil, errors.New("create a source of NetworkPolicies: Node is empty, and OnPeers, " +
 			"PodCIDRs and Publisher need it; use the name of this node")
 	}
 
 	prefix := kubewatch.Prefix(o.AnnotationPrefix)
 	if err := prefix.Validate(); err != nil {
-		return nil, fmt.Errorf("make a source of NetworkPolicies: %w", err)
+		return nil, fmt.Errorf("create a source of NetworkPolicies: %w", err)
 	}
 
 	o.Log = cmp.Or(o.Log, slog.New(slog.DiscardHandler))
@@ -272,9 +272,9 @@ func (r *run) report(resource string, failure kubewatch.Failure) {
 	r.failures[resource] = failure
 
 	if failure.Err != nil {
-		r.opts.Log.Warn("objects for policies cannot be watched", "error", failure.Err)
+		r.opts.Log.Warn("cannot watch the objects that policies need", "error", failure.Err)
 	} else {
-		r.opts.Log.Info("objects for policies are watched again", "resource", resource)
+		r.opts.Log.Info("resumed watching the objects that policies need", "resource", resource)
 	}
 
 	var all []error

@@ -71,7 +71,7 @@ func (c *cluster) attachNew(e *policy.Enforcer) {
 func (c *cluster) isWithheld(e *policy.Enforcer) bool {
 	ctx, cancel := context.WithCancel(c.Context())
 	cancel()
-	return strings.Contains(e.Wait(ctx, attachment("new", newIP)).Error(), "has not delivered the pod")
+	return strings.Contains(e.Wait(ctx, attachment("new", newIP)).Error(), "not received the pod")
 }
 
 // obstacles returns the ways to delay some requests until end is called.

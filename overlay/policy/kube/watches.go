@@ -225,7 +225,7 @@ func (j *join) endWatches(ctx context.Context, wanted map[scope]bool) {
 		surplus := len(j.watches) > 2*maxWatches && w.isFiltered()
 		inUse := len(j.hold.changes) > 0 && w.isListed() // the rules in force may be older than the demand
 		if (w.isExpired() || surplus) && !inUse && w.isReplaced() {
-			w.log(ctx, "the policies do not need these objects; the watch has ended")
+			w.log(ctx, "the policies no longer need these objects; stopped watching them")
 			w.end()
 		}
 	}

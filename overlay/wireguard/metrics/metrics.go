@@ -30,9 +30,9 @@ func NewCollector(status func() (wireguard.Status, error)) prometheus.Collector 
 		peers: prometheus.NewDesc(prefix+"peers", "Other nodes by state: connected (handshake within three minutes), "+
 			"idle (older handshake), no_handshake (none, or no answer any more) or no_key.", []string{"state"}, nil),
 		age: prometheus.NewDesc(prefix+"oldest_handshake_age_seconds",
-			"Time since the last handshake, of the peer for which it is longest; idle peers do not renew theirs.", nil, nil),
+			"Longest time since any peer's last handshake; idle peers do not renew their handshakes.", nil, nil),
 		pending: prometheus.NewDesc(prefix+"rotation_pending",
-			"Whether the node has a next key that its source does not deliver yet.", nil, nil),
+			"Whether a key rotation is waiting for the new key to appear in the node's record.", nil, nil),
 	}
 }
 

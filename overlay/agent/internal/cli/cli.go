@@ -17,8 +17,9 @@ import (
 // The exit codes.
 const (
 	ExitOK       = 0 // The command succeeded, or a signal ended run or wait.
-	ExitFailed   = 1 // The command failed or its flags are invalid; ready: the node is not ready.
-	ExitFindings = 2 // status: not ready; plan: changes; check, gc: faults; explain: denied, or not as expected.
+	ExitFailed   = 1 // The command failed or its flags are invalid. For ready, the node is not ready.
+	ExitFindings = 2 // The node is not ready (status), changes are pending (plan), or faults were found (check, gc).
+	// For explain, the connection is denied, or with -expect the verdict is not the expected one.
 )
 
 // Findings is the error of a command that worked, and has printed something that needs attention.
@@ -82,10 +83,10 @@ func (p Program) Dispatch(ctx context.Context, args []string) error {
 		return err
 	}
 
-	if given, ok := f.peek(args); ok && c.Defaults != nil {
+	given, ok := f.peek(args)
+	if ok && c.Defaults != nil {
 		args = append(c.Defaults(ctx, given), args...)
 	}
-	f.Arguments = args
 
 	switch err := f.parse(args, len(c.Arguments)); {
 	case errors.Is(err, flag.ErrHelp):
@@ -98,12 +99,13 @@ func (p Program) Dispatch(ctx context.Context, args []string) error {
 	case len(f.Values) < len(c.Arguments):
 		return fmt.Errorf("argument %s: is missing; see \"%s help %s\"", c.Arguments[len(f.Values)], p.Name, c.Name)
 	case f.NArg() > 0 && len(c.Arguments) > 0:
-		return fmt.Errorf("argument %q: is one too many after %s; see \"%s help %s\"",
+		return fmt.Errorf(`argument %q: is unexpected after %s; see "%s help %s"`,
 			f.Arg(0), strings.Join(c.Arguments, " "), p.Name, c.Name)
 	case f.NArg() > 0:
 		return fmt.Errorf("argument %q: is not a flag; see \"%s help %s\"", f.Arg(0), p.Name, c.Name)
 	}
 
+	f.Arguments = slices.Concat(args, f.resolvedPaths(given))
 	return c.Run(ctx, f)
 }
 
@@ -124,7 +126,7 @@ func (p Program) find(name string) (Command, error) {
 func (p Program) help(args []string) error {
 	switch {
 	case len(args) > 1:
-		return fmt.Errorf("argument %q: is one too many; name one command", args[1])
+		return fmt.Errorf("argument %q: is unexpected; help takes one command", args[1])
 	case len(args) == 1 && !isHelp(args[0]):
 		c, err := p.find(args[0])
 		if err != nil {

@@ -21,7 +21,7 @@ import (
 // that a new flag of the SDK cannot break a program. The SDK's flag then keeps its default.
 type Flags struct {
 	*flag.FlagSet
-	Arguments []string // as parsed
+	Arguments []string // as parsed, followed by the absolute form of each relative path
 	Values    []string // of the arguments that [Command].Arguments names
 
 	groups   []group

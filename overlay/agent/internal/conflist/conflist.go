@@ -81,7 +81,7 @@ func (s *Settings) Load(ctx context.Context, log *slog.Logger) {
 	s.ownTemplate = s.Template != nil
 	if s.TemplateFile != "" {
 		if template, err := install.LoadTemplate(s.TemplateFile); errors.Is(err, fs.ErrNotExist) {
-			log.Info("no template for the conflist there, so it is the default", "path", s.TemplateFile)
+			log.Info("the conflist template does not exist; using the default conflist", "path", s.TemplateFile)
 			s.unusable = s.templateError(err)
 		} else {
 			s.Template = template
@@ -236,7 +236,8 @@ func (s Settings) ValidateName() error {
 		return cli.Invalid("-conflist", s.Name, "is not a plain file name",
 			"use a name without slashes that does not begin with a dot")
 	case filepath.Ext(s.Name) != ".conflist": // runtimes read .conf and .json as single plugins
-		return cli.Invalid("-conflist", s.Name, "runtimes do not read lists from such a name", "end it in .conflist")
+		return cli.Invalid("-conflist", s.Name, "container runtimes do not load a conflist with this name",
+			"use a name that ends in .conflist")
 	}
 	return cli.Absolute("-conf-dir", s.Dir)
 }
@@ -244,7 +245,7 @@ func (s Settings) ValidateName() error {
 // Validate reports errors that would otherwise appear when the conflist is made.
 func (s Settings) Validate(podCIDRs []netip.Prefix, mtu int) error {
 	if s.Plugin != "bridge" && s.Plugin != "ptp" {
-		return cli.Invalid("-plugin", s.Plugin, "is not known", "use bridge, ptp or auto, or give a -conflist-template")
+		return cli.Invalid("-plugin", s.Plugin, "is not known", "use bridge, ptp or auto, or set -conflist-template")
 	}
 	if err := cli.Absolute("-data-dir", s.DataDir); err != nil {
 		return err

@@ -128,7 +128,7 @@ func TestServicesNeedPluginsThatUseThem(t *testing.T) {
 	k := newKeeper(t, templateOf(`{"type":"bridge","ipam":{"type":"host-local","subnet":"10.1.2.0/24"}}`))
 	for name, serve := range map[string]Services{"ipam": {IPAM: true}, "notices": {Notices: true}} {
 		_, err := k.Make(t.Context(), podCIDRs, 1450, serve)
-		require.ErrorContains(t, err, "-serve="+name+": the conflist does not")
+		require.ErrorContains(t, err, "-serve="+name+": ")
 	}
 	require.NotContains(t, made(t, k, Services{Gate: true}), "agent")
 

@@ -110,7 +110,7 @@ func (s Settings) CheckExecutables() error {
 // missingSourcesError reports plugins that -executables lacks. A template fault comes first, as it may be the cause.
 func (s Settings) missingSourcesError(names []string) error {
 	err := cli.Invalid("-executables", s.From, "lacks "+strings.Join(names, " and "),
-		"give the directory that has the plugins")
+		"set it to the directory that contains the plugins")
 	if s.unusable != nil {
 		return fmt.Errorf("%w; without the template, %w", s.unusable, err)
 	}
@@ -123,9 +123,9 @@ func (s Settings) Explain(err error) error {
 		return err
 	}
 	if s.Plugin != "bridge" {
-		return fmt.Errorf("%w (%s install -replace -plugin=%s does)", err, s.Program, s.Plugin)
+		return fmt.Errorf("%w (to replace it, run %s install -replace -plugin=%s)", err, s.Program, s.Plugin)
 	}
-	return fmt.Errorf("%w (%s install -replace does)", err, s.Program)
+	return fmt.Errorf("%w (to replace it, run %s install -replace)", err, s.Program)
 }
 
 // newExecutables returns the target for the plugins in the directory from which runtimes execute them.
@@ -153,8 +153,8 @@ func (s Settings) newExecutables() (*install.Executables, error) {
 func (s Settings) Install(ctx context.Context, podCIDRs []netip.Prefix, mtu int, log *slog.Logger) error {
 	if len(podCIDRs) > 0 && !s.Replace {
 		if err := s.Foreign(); err != nil {
-			return fmt.Errorf("nothing is installed: %w; remove it, use another name (-conflist), "+
-				"or let it be replaced (-replace)", err)
+			return fmt.Errorf("nothing is installed: %w; remove it, use another name (-conflist), or overwrite it (-replace)",
+				err)
 		}
 	}
 
@@ -178,7 +178,7 @@ func (s Settings) Install(ctx context.Context, podCIDRs []netip.Prefix, mtu int,
 	}
 	content, err = s.finish(ctx, s.newVersions(), content)
 	if err != nil {
-		log.Warn("the conflist lists the versions of CNI that all plugins speak", "reason", err)
+		log.Warn("the conflist lists only the CNI versions that all plugins support", "reason", err)
 	}
 
 	if err := os.MkdirAll(s.Dir, 0o755); err != nil {
@@ -235,7 +235,7 @@ func (s Settings) missingPlugins(own []byte) reconcile.Findings {
 	if len(missing) == 0 {
 		return nil
 	}
-	return reconcile.Findings{s.pluginMissing(s.Path(), missing, "put the missing plugins there")}
+	return reconcile.Findings{s.pluginMissing(s.Path(), missing, "install the missing plugins in that directory")}
 }
 
 // missingTypes returns the plugins that are neither in BinDir nor provided by the agent.
@@ -248,7 +248,7 @@ func (s Settings) missingTypes(types []string) []string {
 func (s Settings) pluginMissing(file string, missing []string, fix string) reconcile.Finding {
 	return reconcile.Finding{
 		Code: codes.PluginMissing, Subject: file, Fix: fix,
-		Message: fmt.Sprintf("%s: needs %s, not in %s, so that no pod can be attached",
+		Message: fmt.Sprintf("%s: needs %s, missing from %s, so no pod can be attached",
 			file, strings.Join(missing, ", "), s.BinDir),
 	}
 }
@@ -431,7 +431,7 @@ func (s Settings) MissingLoopback() reconcile.Findings {
 func (s Settings) LacksLoopback(dirs []string) reconcile.Finding {
 	return reconcile.Finding{
 		Code: codes.LoopbackMissing, Subject: LoopbackType,
-		Message: text.Cell(dirs) + " lacks an executable plugin loopback, without which containerd cannot start pods",
+		Message: text.Cell(dirs) + " has no executable loopback plugin, without which containerd cannot start pods",
 		Fix:     "run " + s.Program + " install, or install the reference plugins",
 	}
 }

@@ -167,12 +167,12 @@ func (k *Keeper) keepExisting(podCIDRs []netip.Prefix, err error) ([]byte, error
 	case k.kept == nil:
 		return nil, err
 	case k.MadeFor != nil && !slices.Equal(k.MadeFor, podCIDRs):
-		return nil, fmt.Errorf("%w; the conflist that is there is for the Pod CIDRs %v", err, k.MadeFor)
+		return nil, fmt.Errorf("%w; the existing conflist is for the Pod CIDRs %v", err, k.MadeFor)
 	}
 
 	if found := k.Invalid(err); !slices.Equal(found, k.RenderErrors) {
 		k.RenderErrors = found
-		k.log.Error("cannot make a new conflist, so the existing file stays", "error", err)
+		k.log.Error("cannot generate a new conflist; keeping the existing file", "error", err)
 	}
 	return k.kept, nil
 }
@@ -290,7 +290,7 @@ func (k *Keeper) fullRanges(ctx context.Context, present File) reconcile.Finding
 	case errors.As(err, &full):
 		k.full = reconcile.Findings{{
 			Code: codes.IPRangeFull, Subject: fmt.Sprint(full.Ranges),
-			Message: fmt.Sprintf("%s: all addresses of pods are taken, so that new pods wait for one", full.Ranges),
+			Message: fmt.Sprintf("%s: all pod IPs are in use, so new pods cannot start", full.Ranges),
 			Fix:     "delete pods, look for stale leases in " + k.DataDir + ", or give the node a larger Pod CIDR",
 		}}
 	case !errors.Is(err, context.DeadlineExceeded):
@@ -319,7 +319,7 @@ func (s Settings) Differences(desired []byte) (lines []string) {
 		}
 	}
 	if len(lines) == 0 {
-		return []string{"all keys keep their values"}
+		return []string{"no values change"}
 	}
 	return lines
 }

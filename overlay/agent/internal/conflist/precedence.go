@@ -31,12 +31,12 @@ func (s Settings) Precedence() reconcile.Findings {
 	earlier, _ := Read(path) // an invalid file delegates to nothing
 	copied, delegates := s.findDelegation(earlier.Text)
 	if !delegates {
-		fix := "remove it, or give ours a name that comes before it (-conflist)"
+		fix := "remove it, or set -conflist to a name that sorts before it"
 		if strings.HasPrefix(KeysOf(earlier.Text)[0].Type, "multus") {
 			fix = "make " + s.Name + " the cluster network of Multus, and restart its pod on this node"
 		}
-		return warn(fmt.Sprintf("comes before %s, and a runtime takes the first file by name, "+
-			"so that pods are not in network %q", s.Name, s.Network), fix)
+		return warn(fmt.Sprintf("sorts before %s, and the runtime uses the first file, so new pods do not join network %q",
+			s.Name, s.Network), fix)
 	}
 
 	types := earlier.PluginTypes()
@@ -49,7 +49,7 @@ func (s Settings) Precedence() reconcile.Findings {
 		return reconcile.Findings{s.pluginMissing(path, missing, fix)}
 	}
 	if copied != nil && s.isOutdated(copied, types) {
-		return warn("has an outdated copy of "+s.Name+", with which the runtime attaches new pods", fix)
+		return warn("contains an outdated copy of "+s.Name+", which the runtime uses for new pods", fix)
 	}
 	return nil
 }

@@ -81,9 +81,9 @@ func (s Settings) portsNote(own []byte, foreign []foreignPlugin) reconcile.Findi
 
 	return reconcile.Findings{{
 		Level: reconcile.Note, Code: codes.HostPortsIgnored, Subject: "hostPort",
-		Message: "hostPort of pods is ignored, because no plugin of the conflist has the capability portMappings",
-		Fix: "if pods need it, ship " + s.typeOf(portmapType) +
-			" and end the template's plugins with {{range .Chained}}, {{json .}}{{end}}",
+		Message: "hostPort is ignored, because no plugin in the conflist has the portMappings capability",
+		Fix: "if pods need it, install " + s.typeOf(portmapType) + " and end the template's plugins with " +
+			"{{range .Chained}}, {{json .}}{{end}}",
 	}}
 }
 
@@ -204,12 +204,12 @@ func (s Settings) withServices(conflist []byte, serve Services) ([]byte, error) 
 
 	if serve.IPAM && !s.connect(members, useIPAM) {
 		return nil, fmt.Errorf("-serve=ipam: the conflist does not use %s; "+
-			"name it in ipam.type of the template, or do not serve ipam", plugin.Type)
+			"set ipam.type to it in the template, or remove ipam from -serve", plugin.Type)
 	}
 	if serve.Notices && !s.connect(members, s.useNotices) {
 		return nil,
-			errors.New(`-serve=notices: the conflist does not have a plugin that sends notices; ` +
-				`add {"type": "` + NoticesType + `"} behind the first plugin of the template, or do not serve notices`)
+			errors.New("-serve=notices: no plugin in the conflist reports pods to the agent; " +
+				`add {"type": "` + NoticesType + `"} after the first plugin of the template, or remove notices from -serve`)
 	}
 	useGate := func(config map[string]any) bool { return s.useGate(config, serve) }
 	gated := serve.Gated() && s.connect(members, useGate)
@@ -296,8 +296,8 @@ func (s Settings) chainsNotices() bool {
 }
 
 // ErrPluginsUnseen is not worth a warning: the node may be healthy, and its pods may not use host ports.
-var ErrPluginsUnseen = errors.New("the agent does not see the runtime's plugins; " +
-	"give -bin-dir, or a -conflist-template with " + portmapType)
+var ErrPluginsUnseen = errors.New(
+	"the agent cannot see the runtime's plugins; set -bin-dir, or a -conflist-template with " + portmapType)
 
 // noPortmap returns the reason why the agent cannot chain the portmap plugin, or nil. A plugin that the runtime
 // does not find would fail every pod, and without nf_tables its STATUS would take the whole node out of service.
@@ -312,7 +312,8 @@ func (s Settings) noPortmap() error {
 
 	if name := s.typeOf(portmapType); !slices.Contains(s.bundled, name) && !host.HasPlugin("/", dirs, name) {
 		return reconcile.Finding{
-			Code: codes.HostPortsIgnored, Message: text.Cell(dirs) + " lacks " + name, Fix: "put it there",
+			Code: codes.HostPortsIgnored, Message: text.Cell(dirs) + " lacks " + name,
+			Fix: "install the plugin in that directory",
 		}
 	}
 	return s.portsRefused()
@@ -335,7 +336,7 @@ func (s Settings) IgnoredPorts() error {
 		return nil
 	}
 	if err := s.noPortmap(); err != nil {
-		return fmt.Errorf("hostPort of pods is ignored: %w", err)
+		return fmt.Errorf("hostPort is ignored: %w", err)
 	}
 	return nil
 }
@@ -382,6 +383,6 @@ func (s Settings) ignoredLimits() reconcile.Findings {
 	return reconcile.Findings{{
 		Code: codes.BandwidthIgnored, Subject: name,
 		Message: fmt.Sprintf("the bandwidth annotations of pods are ignored: %s lacks %s", text.Cell(dirs), name),
-		Fix:     "put it there",
+		Fix:     "install the plugin in that directory",
 	}}
 }

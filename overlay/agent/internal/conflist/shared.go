@@ -162,7 +162,8 @@ func (s Settings) foreignPlugins(wanted []byte) (foreign []foreignPlugin, invali
 		case !errors.Is(err, fs.ErrNotExist): // a link may lead out of our mounts
 			invalid = append(invalid, reconcile.Finding{
 				Code: codes.InvalidDropIn, Subject: path, Fix: "correct or remove the file",
-				Message: fmt.Sprintf("%s: is not a plugin's configuration, so runtimes that read drop-ins start no pods: %v",
+				Message: fmt.Sprintf(
+					"%s: is not a valid plugin configuration, so runtimes that read drop-ins cannot start pods: %v",
 					path, err),
 			})
 		}
@@ -196,7 +197,7 @@ func (s Settings) foreignFindings(foreign []foreignPlugin) (found reconcile.Find
 		}
 		found = append(found, reconcile.Finding{
 			Level: reconcile.Note, Code: codes.ForeignPlugin, Subject: p.Type,
-			Message: "another program has chained the plugin " + p.Type + ", by " + origin,
+			Message: "another program has chained the plugin " + p.Type + " through " + origin,
 		})
 	}
 	return found

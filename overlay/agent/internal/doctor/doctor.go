@@ -42,7 +42,7 @@ type Doctor struct {
 // Permissions checks capabilities and directories, and reports whether this process may configure the network.
 func (d *Doctor) Permissions() bool {
 	unprivileged := text.Findings(codes.PermissionDenied, "", host.CheckPrivileges())
-	d.Check("rights", "may configure the network and write its files", slices.Concat(unprivileged, d.directories())...)
+	d.Check("rights", "can configure the network and write its files", slices.Concat(unprivileged, d.directories())...)
 	return unprivileged == nil
 }
 
@@ -63,7 +63,7 @@ func (d *Doctor) directories() (found reconcile.Findings) {
 		if err := host.Writable(dir + "/"); err != nil {
 			found = append(found, reconcile.Finding{
 				Code: codes.PermissionDenied, Subject: dir, Message: fmt.Sprintf("-%s: cannot write to %s: %v", one.flag, dir, err),
-				Fix: "make it a writable directory, or name another one",
+				Fix: "make it a writable directory, or choose another one",
 			})
 		}
 	}
@@ -148,13 +148,13 @@ func (d *Doctor) Sysctls(plan reconcile.Plan, newLinks []string, forwards bool) 
 	}
 
 	if forwards {
-		d.Check("sysctls", "forwarding is on, or the agent can switch it on", faults...)
+		d.Check("sysctls", "forwarding is on, or the agent can enable it", faults...)
 	}
 }
 
 // Routes prints the backend's findings. It leaves flannel's routes to [Doctor.Migration], which has their fix.
 func (d *Doctor) Routes(found reconcile.Findings) {
-	good := "foreign routes and filters do not divert packets of pods"
+	good := "no other program's routes or filters divert pod traffic"
 	if slices.ContainsFunc(found, d.ofFlannel) {
 		good = ""
 	}
@@ -174,12 +174,13 @@ func (d *Doctor) checkRuntime() {
 	c := host.FindRuntime(d.HostRoot)
 	if c.File == "" {
 		d.Notef("runtime", codes.CheckSkipped,
-			"its directories are not checked, because %s lacks a configuration of containerd or CRI-O; "+
-				"run this on the host, or give -host-root", d.HostRoot)
+			"its directories are not checked, because %s has no containerd or CRI-O configuration; "+
+				"run this on the host, or set -host-root", d.HostRoot)
 		return
 	}
 	if c.Doubt != nil {
-		d.Notef("runtime", codes.CheckSkipped, "its directories are not checked, because they are uncertain: %v", c.Doubt)
+		d.Notef("runtime", codes.CheckSkipped, "its directories are not checked, because they cannot be determined: %v",
+			c.Doubt)
 		return
 	}
 
@@ -189,7 +190,7 @@ func (d *Doctor) checkRuntime() {
 			return nil
 		}
 
-		fix := "put that into the flag, or into hostPath of the volume"
+		fix := "use the runtime's directory in the flag, or as the volume's hostPath"
 		if slices.Contains(theirs, "/usr/lib/cni") {
 			fix += " (with cnikit's chart, set distribution: debian)"
 		}
@@ -236,17 +237,17 @@ func (d *Doctor) checkNetNSMount() {
 	if m := host.MountOf(dir); m.Kind != "" && !m.Propagates {
 		d.Note("mounts", reconcile.Finding{
 			Code: codes.PrivateNetNSMount, Subject: dir,
-			Message: dir + " is not on a shared mount, so an agent in a container sees only the namespaces of pods that are " +
-				"older than it: GC and CHECK skip later pods, and these keep their MTU when the network's changes",
+			Message: dir + " is not on a shared mount, so an agent in a container cannot see the network namespaces of pods " +
+				"that start after it: GC and CHECK skip those pods, and MTU changes do not reach them",
 			Fix: "run mount --make-rshared /run on each node, and mount the directory with the propagation HostToContainer " +
-				"(with cnikit's manifests: the component namespaces)",
+				"(with cnikit's chart or manifests: the Helm value or Kustomize component namespaces)",
 		})
 	}
 }
 
 // checkLeftovers looks for the configuration files and interfaces of other CNIs.
 func (d *Doctor) checkLeftovers() {
-	d.Check("other CNIs", "no configuration takes pods away from "+d.Files.Name, d.Files.Precedence()...)
+	d.Check("other CNIs", "no other CNI configuration takes precedence over "+d.Files.Name, d.Files.Precedence()...)
 	owners := map[string]string{
 		"vxlan.calico": "Calico", "vxlan-v6.calico": "Calico",
 		"cilium_host": "Cilium", "cilium_vxlan": "Cilium", "cilium_geneve": "Cilium", "weave": "Weave Net",
@@ -259,7 +260,7 @@ func (d *Doctor) checkLeftovers() {
 			d.Note("other CNIs", reconcile.Finding{
 				Code: codes.OtherCNI, Subject: link.Name,
 				Message: fmt.Sprintf("%s is an interface of %s, whose routes and rules may remain too", link.Name, owner),
-				Fix:     "uninstall it, then drain and reboot each node, see " + flannel.Page,
+				Fix:     "uninstall it, then drain and reboot each node; see " + flannel.Page,
 			})
 		}
 	}
@@ -280,12 +281,12 @@ func (d *Doctor) Peers(ctx context.Context, t overlay.Topology, backend overlay.
 
 	if !agent.Ready {
 		d.Notef("peers", codes.CheckSkipped,
-			"are not pinged, so a firewall that drops %s is not found; run this again when the agent is ready",
+			"are not pinged, so a firewall that drops %s would go unnoticed; run this again when the agent is ready",
 			probe.Packets(backend))
 		return nil
 	}
 	if d.observed != nil && d.observed.Leading > 0 {
-		d.Notef("peers", codes.CheckSkipped, "are not pinged, because the packets would take the routes of flannel")
+		d.Notef("peers", codes.CheckSkipped, "are not pinged, because the packets would take flannel's routes")
 		return nil
 	}
 	if err := probe.MayPing(); err != nil {
@@ -305,7 +306,7 @@ func (d *Doctor) Peers(ctx context.Context, t overlay.Topology, backend overlay.
 		return reconcile.Findings{{
 			Code: code, Subject: peers[0].Name,
 			Message: fmt.Sprintf("%d of %d pinged nodes %s, such as %q", len(peers), len(sample), symptom, peers[0].Name),
-			Fix: fmt.Sprintf("let firewalls pass %s, and see whether %s",
+			Fix: fmt.Sprintf("allow %s in your firewalls, and check that %s",
 				probe.Traffic(*t.Self, peers[0], backend), other),
 		}}
 	}
@@ -314,7 +315,7 @@ func (d *Doctor) Peers(ctx context.Context, t overlay.Topology, backend overlay.
 	if len(down) < len(sample) { // not a fault of this host
 		d.Note("peers", unanswered...)
 	}
-	good := fmt.Sprintf("%d of %d pinged nodes answer on the path of pods", len(sample)-len(down), len(sample))
+	good := fmt.Sprintf("%d of %d pinged nodes answer over the pod network", len(sample)-len(down), len(sample))
 	underlayOnly := fault(codes.TunnelBlocked, blocked, "answer only on the underlay", "its agent is ready")
 	d.Check("peers", good, append(underlayOnly, unanswered...)...)
 
@@ -342,7 +343,7 @@ func (d *Doctor) checkPathMTU(ctx context.Context, self overlay.Peer, peers []ov
 		w := narrow[0]
 		fix := fmt.Sprintf("raise the MTU of the network between the nodes by %d", mtu-w.Bytes)
 		if w.Bytes >= hostnet.MinIPv6MTU { // the backends refuse less
-			fix = fmt.Sprintf("run all agents with -mtu=%d, or %s", w.Bytes, fix)
+			fix = fmt.Sprintf("run all agents with -mtu=%d (Helm value mtu), or %s", w.Bytes, fix)
 		}
 		d.Fail("path MTU", reconcile.Finding{
 			Code: codes.NarrowPath, Subject: w.Node, Fix: fix,

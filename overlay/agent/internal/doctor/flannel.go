@@ -55,19 +55,20 @@ func (d *Doctor) Migration(ctx context.Context) {
 
 	switch {
 	case s.self == nil:
-		d.notePending("the next step is not known without this node's record")
+		d.notePending("the next migration step is unknown, because this node's record is missing or unusable")
 	case c.Step == flannel.Beside:
 		d.reportBeside()
 	case s.Leading > 0:
 		d.notePending("%d routes of flannel are still in use; wait for the agent, or see its warnings", s.Leading)
 	case !s.Found() && s.OldPods > 0:
-		d.notePending("is gone, but %d of its pods run; set flannel= when no node has any, %s", s.OldPods, keepValues)
+		d.notePending("is gone, but %d of its pods still run; once no node has any, clear the Helm value flannel, %s",
+			s.OldPods, keepValues)
 	case !s.Found():
-		d.OK("flannel", "is gone, with all its pods; set flannel= when all nodes say so, "+keepValues)
+		d.OK("flannel", "is gone, with all its pods; once all nodes report this, clear the Helm value flannel, "+keepValues)
 	case c.Step == flannel.Bypass:
 		d.reportBypass()
 	default:
-		d.notePending("is not removed yet: %v; see that flanneld is gone, and that the agent has no faults", s.State)
+		d.notePending("is not removed yet: %v; check that flanneld is gone, and that the agent has no faults", s.State)
 	}
 }
 
@@ -78,12 +79,13 @@ func (d *Doctor) reportUnplanned() {
 		return
 	}
 
-	advice := "is on this node (" + s.String() + "); do not delete anything of it on single nodes; " +
-		"next: deploy with the preset from-flannel.yaml, which sets flannel=beside, see " + flannel.Page
+	advice := "is on this node (" + s.String() + "); do not remove it node by node; " +
+		"next: deploy with the preset from-flannel.yaml, which sets flannel=beside; see " + flannel.Page
 	if err := d.Flannel.Unsupported(s.State); err != nil {
 		advice = err.Error()
 	} else if s.Conflist == nil {
-		advice = "has left " + s.String() + "; set flannel=remove if flanneld is gone from all nodes, see " + flannel.Page
+		advice = "has left behind " + s.String() + "; set flannel=remove if flanneld is gone from all nodes; " +
+			"see " + flannel.Page
 	}
 
 	found := reconcile.Finding{Code: codes.FlannelPresent, Message: advice}
@@ -100,10 +102,10 @@ func (d *Doctor) reportBypass() {
 	case err != nil:
 		d.notePending("is still needed: %s", text.OneLine(err.Error()))
 	case d.Faults > 0:
-		d.notePending("is bypassed; keep it until the faults above are fixed, or go back to flannel=beside")
+		d.notePending("is bypassed; keep it until the faults above are fixed, or roll back to flannel=beside")
 	default:
-		d.OK("flannel", "does not carry packets of this node; "+
-			"next, when all nodes say so: delete flannel's DaemonSet, then set flannel=remove")
+		d.OK("flannel", "no longer carries this node's traffic; "+
+			"next, once all nodes report this: delete flannel's DaemonSet, then set flannel=remove")
 	}
 }
 
@@ -112,23 +114,23 @@ func (d *Doctor) reportBeside() {
 	s := d.observed
 	switch {
 	case !s.Found():
-		d.notePending("is not on this node; to go back, install it; otherwise set flannel=remove")
+		d.notePending("is not on this node; to roll back, install it; otherwise set flannel=remove")
 		return
 	case s.Missing > 0:
 		d.notePending("lacks routes to %d Pod CIDRs, so our tunnel carries their packets; "+
-			"before you go back, restart flanneld on all nodes", s.Missing)
+			"before you roll back, restart flanneld on all nodes", s.Missing)
 	}
 
 	for _, cidr := range s.NewFamilies() {
 		d.notePending("has no subnet for the Pod CIDR %v, so only new pods get addresses of that family", cidr)
 	}
 	if !s.SendsFrom(netip.AddrPortFrom(s.self.Underlay, uint16(d.Flannel.Port))) {
-		d.notePending("does not use UDP port %d at %v, as our tunnel does; let firewalls pass it before the next step",
+		d.notePending(
+			"does not use UDP port %d at %v, but our tunnel does; allow that port in your firewalls before the next step",
 			d.Flannel.Port, s.self.Underlay)
 	}
 
 	if s.Missing == 0 {
-		d.OK("flannel", "carries the packets of this node; next, when the agents of all nodes are ready: "+
-			"set flannel=bypass")
+		d.OK("flannel", "carries this node's traffic; next, when the agents of all nodes are ready: set flannel=bypass")
 	}
 }

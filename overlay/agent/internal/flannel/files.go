@@ -158,7 +158,7 @@ func (c Config) containers(ctx context.Context) (map[string]bool, error) {
 func (c Config) CanHandBack() error {
 	f := findConflist(c.Files.Dir)
 	if f == nil {
-		return fmt.Errorf("%s does not have a conflist of flannel; install flannel first, see %s", c.Files.Dir, Page)
+		return fmt.Errorf("%s has no flannel conflist; install flannel first; see %s", c.Files.Dir, Page)
 	}
 	return cmp.Or(c.mismatches(*f), sendsByFlannel(c.Files.Device))
 }

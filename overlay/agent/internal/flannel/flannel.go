@@ -18,6 +18,7 @@ import (
 
 	"github.com/cnikit/cnikit/cni/bridge"
 	"github.com/cnikit/cnikit/cni/netif"
+	"github.com/cnikit/cnikit/internal/advice"
 	"github.com/cnikit/cnikit/overlay"
 	"github.com/cnikit/cnikit/overlay/agent/internal/conflist"
 	"github.com/cnikit/cnikit/overlay/agent/internal/host"
@@ -25,8 +26,8 @@ import (
 	"github.com/cnikit/cnikit/reconcile"
 )
 
-// Page is the manual, for messages.
-const Page = "docs/run/migrate-from-flannel.md"
+// Page is the URL of the migration guide, for messages.
+const Page = advice.RepoURL + "docs/run/migrate-from-flannel.md"
 
 // A Step is the value of the flag -flannel. With the zero value the agent leaves flannel alone.
 type Step string
@@ -43,7 +44,7 @@ var _ flag.Value = (*Step)(nil)
 // Set implements [flag.Value].
 func (s *Step) Set(text string) error {
 	if !slices.Contains([]Step{"", Beside, Bypass, Remove}, Step(text)) {
-		return errors.New("it is not a step; write beside, bypass or remove")
+		return errors.New("it is not a migration step; use beside, bypass or remove")
 	}
 	*s = Step(text)
 	return nil
@@ -153,18 +154,18 @@ func (s State) Explains(f reconcile.Finding) bool { return s.leading[hostnet.Dup
 func (c Config) Unsupported(s State) error {
 	for _, link := range s.Devices {
 		if link.Kind != "vxlan" {
-			return fmt.Errorf("%s is a device of a backend of flannel other than vxlan and host-gw; "+
-				"change the network with a drain, see %s", link.Name, Page)
+			return fmt.Errorf("%s belongs to a flannel backend other than vxlan and host-gw, "+
+				"so a live migration is not possible; migrate by draining the nodes; see %s", link.Name, Page)
 		}
 	}
 
 	switch f := s.Conflist; {
 	case f == nil && len(s.Devices) > 0:
-		return fmt.Errorf("%s exists, but %s does not have a conflist of flannel, as with k3s and Canal; "+
-			"change the network with a drain, see %s, or set flannel=remove if flanneld is gone from all nodes",
+		return fmt.Errorf("%s exists, but %s has no flannel conflist, as with k3s and Canal; "+
+			"migrate by draining the nodes (see %s), or set flannel=remove if flanneld is gone from all nodes",
 			s.Devices[0].Name, c.Files.Dir, Page)
 	case f != nil && (f.Delegate.Type != "bridge" || f.IPAM.Type != "host-local"):
-		return fmt.Errorf("%s uses %s and %s instead of bridge and host-local; change the network with a drain, see %s",
+		return fmt.Errorf("%s uses %s and %s instead of bridge and host-local; migrate by draining the nodes; see %s",
 			f.Path, f.Delegate.Type, f.IPAM.Type, Page)
 	}
 	return nil
@@ -191,7 +192,7 @@ func (c Config) Obstacles(s State) error {
 // mismatches compares the names that old and new pods have to share.
 func (c Config) mismatches(f Conflist) (all error) {
 	if c.Files.UsedBridge() == "" {
-		return errors.New("-plugin: the pods of flannel are on a bridge; use the plugin bridge")
+		return errors.New("-plugin: flannel's pods are on a bridge; set -plugin=bridge")
 	}
 
 	for _, key := range []struct{ flag, ours, theirs string }{
@@ -200,7 +201,7 @@ func (c Config) mismatches(f Conflist) (all error) {
 		{"data-dir", c.Files.DataDir, f.IPAM.DataDir},
 	} {
 		if key.ours != key.theirs {
-			all = errors.Join(all, fmt.Errorf("-%s=%s: the pods of flannel use %s (%s); give -%[1]s=%[3]s",
+			all = errors.Join(all, fmt.Errorf("-%s=%s: flannel's pods use %s (%s); set -%[1]s=%[3]s",
 				key.flag, key.ours, key.theirs, f.Path))
 		}
 	}

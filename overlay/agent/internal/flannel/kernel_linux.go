@@ -299,7 +299,7 @@ func sendsByFlannel(device string) error {
 		ours = slices.DeleteFunc(ours, func(dst netip.Prefix) bool { return leading[dst] })
 		if len(ours) > 0 {
 			return fmt.Errorf("flannel lacks %d routes, such as the one to %v; "+
-				"run the agents with -flannel=beside, and restart flanneld, see %s", len(ours), ours[0], Page)
+				"run the agents with -flannel=beside, and restart flanneld; see %s", len(ours), ours[0], Page)
 		}
 		return err
 	})
@@ -396,7 +396,7 @@ func removeRules(replaced bool) error {
 			return err
 		}
 		if from.Drops && !replaced {
-			return fmt.Errorf("chain %s stays, because %s has the policy DROP; give -accept-forward", p.chain, p.from)
+			return fmt.Errorf("chain %s cannot be removed, because %s has the policy DROP; set -accept-forward", p.chain, p.from)
 		}
 
 		rules, err := table.Rules(p.from)

@@ -60,7 +60,7 @@ func (c Config) Dependents(s State) error {
 	err := c.lostSettings(s)
 	if len(s.orphans) > 0 {
 		err = errors.Join(err, fmt.Errorf("only flannel routes %v, which is not the Pod CIDR of a usable node; "+
-			"give its machine a Node, or delete the route if the machine is gone", s.orphans[0]))
+			"register its machine as a Node, or delete the route if the machine is gone", s.orphans[0]))
 	}
 	return err
 }
@@ -84,14 +84,15 @@ func (c Config) lostSettings(s State) error {
 // compareSources returns an error if we would masquerade traffic that flanneld does not.
 func (c Config) compareSources(s State) error {
 	if s.env.keepsSources && c.Masquerade.On && !c.Masquerade.Given {
-		return errors.New("-masquerade: flanneld does not masquerade (FLANNEL_IPMASQ=false); give -masquerade=false, " +
-			"or -masquerade=true if its plugin or another program does, with their exceptions in -keep-source")
+		return errors.New("-masquerade: flanneld does not masquerade (FLANNEL_IPMASQ=false); set -masquerade=false, or, " +
+			"if flannel's plugin or another program masquerades instead, " +
+			"set -masquerade=true and list its exceptions in -keep-source")
 	}
 
 	for _, p := range s.neighbors {
 		if c.Masquerade.On && !inet.AnyCovers(c.KeepSource, p) {
-			return fmt.Errorf("-keep-source: flannel does not masquerade packets to %v, which is in its network; "+
-				"give -keep-source=%[1]v", p)
+			return fmt.Errorf(
+				"-keep-source: flannel does not masquerade packets to %v, which is in its network; set -keep-source=%[1]v", p)
 		}
 	}
 	return nil
@@ -101,17 +102,20 @@ func (c Config) compareSources(s State) error {
 func (c Config) compareTunnels(tunnels []tunnel) (err error) {
 	switch t := tunnels[0]; { // the devices of both families have the same values
 	case t.gbp && t.port == c.Port:
-		err = fmt.Errorf("-port=%d: %s has GBP, and cannot share its port; give another -port, and let firewalls pass it",
+		err = fmt.Errorf("-port=%d: %s uses VXLAN GBP, so its port cannot be shared; "+
+			"choose another -port (Helm value port), and allow it in your firewalls",
 			c.Port, t.name)
 	case !t.gbp && t.port != c.Port:
-		err = fmt.Errorf("-port=%d: %s uses UDP port %d, which firewalls pass; give -port=%[3]d", c.Port, t.name, t.port)
+		err = fmt.Errorf("-port=%d: %s uses UDP port %d, which your firewalls already allow; "+
+			"set -port=%[3]d (Helm value port)", c.Port, t.name, t.port)
 	case t.port == c.Port && t.vni == c.VNI:
-		err = fmt.Errorf("-vni=%d: %s has it; give another, such as -vni=%d", c.VNI, t.name, c.VNI%5000+1)
+		err = fmt.Errorf("-vni=%d: %s already uses this VNI; choose another, such as -vni=%d (Helm value vni)",
+			c.VNI, t.name, c.VNI%5000+1)
 	}
 
 	if i := slices.IndexFunc(tunnels, func(t tunnel) bool { return t.noOffload }); i >= 0 && c.Offloads {
-		err = errors.Join(err, fmt.Errorf("-checksum-offload: it is off on %s; give -checksum-offload=false, "+
-			"or SkipChecksumOffload in an agent without that flag", tunnels[i].name))
+		err = errors.Join(err, fmt.Errorf("-checksum-offload: it is off on %s; "+
+			"set -checksum-offload=false, or SkipChecksumOffload in an agent without that flag", tunnels[i].name))
 	}
 	return err
 }
@@ -119,8 +123,8 @@ func (c Config) compareTunnels(tunnels []tunnel) (err error) {
 func (s State) compareSubnets() error {
 	for _, subnet := range s.env.subnets {
 		if !slices.Contains(s.self.PodCIDRs, subnet) {
-			return fmt.Errorf("flannel's subnet %v is not among the node's Pod CIDRs %v, as with etcd; "+
-				"correct the node, or change the network with a drain, see %s", subnet, s.self.PodCIDRs, Page)
+			return fmt.Errorf("flannel's subnet %v is not among the node's Pod CIDRs %v, as happens when flannel uses etcd; "+
+				"correct the node, or migrate by draining the nodes; see %s", subnet, s.self.PodCIDRs, Page)
 		}
 	}
 	return nil
@@ -136,8 +140,8 @@ func (c Config) comparePath(s State) error {
 
 	sameAddress := func(t tunnel) bool { return t.source == cmp.Or(s.self.Public, from) || t.source == from }
 	if len(s.uplinks) > 0 && !slices.Contains(s.uplinks, link.Name) && !slices.ContainsFunc(s.tunnels, sameAddress) {
-		return fmt.Errorf("-underlay-interface: flannel reaches other nodes over %s, and this agent would use %v on %s; "+
-			"give -underlay-interface=%[1]s, with -advertise unless the nodes list their addresses there",
+		return fmt.Errorf("-underlay-interface: flannel reaches other nodes over %s, but this agent would use %v on %s; "+
+			"set -underlay-interface=%[1]s, and also -advertise unless the Nodes already list their addresses on that interface",
 			s.uplinks[0], from, link.Name)
 	}
 
@@ -154,7 +158,8 @@ func (c Config) comparePath(s State) error {
 		}
 	}
 	if theirs < ours {
-		return fmt.Errorf("-mtu: flannel has the MTU %d, and pods would get %d; give -mtu=%[1]d", theirs, ours)
+		return fmt.Errorf("-mtu: flannel uses an MTU of %d, but pods would get %d; set -mtu=%[1]d (Helm value mtu)",
+			theirs, ours)
 	}
 	return nil
 }

@@ -177,7 +177,7 @@ func (all inventory) addLeases(ctx context.Context, dir, network string) error {
 	}
 
 	if errors.Is(err, context.DeadlineExceeded) {
-		return fmt.Errorf("read the leases in %s: %w; look for a plugin that hangs, and end it",
+		return fmt.Errorf("read the leases in %s: %w; look for a plugin that hangs, and stop it",
 			filepath.Join(dir, network), err)
 	}
 	return err
@@ -206,7 +206,7 @@ func (all inventory) addCached(s Settings, network string) error {
 	chainDirs := s.cachesWith(chainResults)
 	if len(chainDirs) > 1 {
 		return cli.Invalid("-result-cache", s.Caches, "has several caches of package cni/chain",
-			"name only the cache of the runtime")
+			"list only the container runtime's cache")
 	}
 
 	if s.lacksList() && s.byLinks {
@@ -216,14 +216,14 @@ func (all inventory) addCached(s Settings, network string) error {
 		return nil
 	}
 	if s.lacksList() && len(all) > 0 {
-		return cli.Invalid("-result-cache", s.Caches, "lacks the directory results or attachments",
-			"name or mount the cache of the runtime, or give -cri-socket")
+		return cli.Invalid("-result-cache", s.Caches, "has no subdirectory named results or attachments",
+			"set it to the container runtime's cache, mount that cache, or set -cri-socket")
 	}
 
 	entries, err := s.runner().Cached(nil)
 	for _, c := range entries {
 		if c.Network == "" && cacheIsList {
-			return fmt.Errorf("%w; remove the file if its pod is gone, or give -cri-socket", c.Err)
+			return fmt.Errorf("%w; remove the file if its pod is gone, or set -cri-socket", c.Err)
 		}
 		if c.Network != network {
 			continue

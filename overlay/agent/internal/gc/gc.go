@@ -56,8 +56,8 @@ func (s *Settings) Flags(f *flag.FlagSet) {
 	f.Var((*cli.Interval)(&s.Grace), "gc-grace",
 		"keep new attachments for this `duration`, because runtimes list a pod only once it has started")
 	f.StringVar(&s.Networks, "gc-networks", "", "comma-separated network `names` for GC and CHECK (default: -network)")
-	f.StringVar(&s.Caches, "result-cache", "/var/lib/cni,/var/lib/cni/multus",
-		"comma-separated `directories` where the runtime caches ADD results")
+	s.Caches = "/var/lib/cni,/var/lib/cni/multus"
+	f.Var((*cli.Paths)(&s.Caches), "result-cache", "comma-separated `directories` where the runtime caches ADD results")
 }
 
 // Validate returns an error for the first invalid flag.
@@ -191,7 +191,7 @@ func (s Settings) cachesWith(name string) []string {
 // pluginFailure returns the reason of an outcome, with the fix if a plugin is missing.
 func pluginFailure(err error) string {
 	if errors.Is(err, cni.ErrPluginNotFound) {
-		return fmt.Sprintf(": %v; name the directory of the plugins with -bin-dir", err)
+		return fmt.Sprintf(": %v; set -bin-dir to the plugin directory", err)
 	}
 	return ": " + err.Error()
 }
@@ -199,7 +199,7 @@ func pluginFailure(err error) string {
 // collect sends a DEL for each stale attachment of a network, and then a GC if Exclusive is set.
 func (s Settings) collect(ctx context.Context, list *chain.List, note func(result, text string)) error {
 	if list.DisableGC {
-		note(resultSkipped, "it has disableGC")
+		note(resultSkipped, "its conflist sets disableGC")
 		return nil
 	}
 
@@ -228,7 +228,7 @@ func (s Settings) collect(ctx context.Context, list *chain.List, note func(resul
 		return nil
 	}
 	if slices.ContainsFunc(all, func(a *attachment) bool { return a.running && a.cached == nil }) {
-		doubt = "the result cache lacks running pods"
+		doubt = "some running pods are missing from the result cache"
 	}
 	if doubt != "" {
 		return fmt.Errorf("GC is not sent, because %s; check -result-cache and -cri-socket", doubt)
@@ -252,7 +252,7 @@ func (s Settings) collectOne(
 		return resultKept, ": it may be in use, because " + doubt + "; check -result-cache and -cri-socket"
 	case a.verdict.State != orphan.Orphan:
 		return resultKept, ": it may be in use, because " + a.verdict.Reason +
-			"; run gc on the node, or give the agent the processes of the host (hostPID) and CAP_SYS_ADMIN"
+			"; run gc on the node, or give the agent hostPID and CAP_SYS_ADMIN"
 	case s.DryRun:
 		return resultStale, ""
 	}
@@ -269,7 +269,7 @@ const checkAgain = time.Second
 // checkPods runs CHECK for each running pod of a network. A pod counts as broken only if it fails twice.
 func (s Settings) checkPods(ctx context.Context, list *chain.List, note func(result, text string)) error {
 	if list.DisableCheck {
-		note(resultSkipped, "it has disableCheck")
+		note(resultSkipped, "its conflist sets disableCheck")
 		return nil
 	}
 
@@ -308,7 +308,7 @@ func (s Settings) checkOne(ctx context.Context, list *chain.List, a *attachment)
 
 	switch err := host.CheckNamespace(a.netns); {
 	case errors.Is(err, fs.ErrPermission):
-		return resultFailed, fmt.Sprintf(": %v; add that capability (with cnikit's chart: the value gc)", err)
+		return resultFailed, fmt.Sprintf(": %v; add that capability (with cnikit's chart: set gc=true)", err)
 	case err != nil:
 		return resultSkipped,
 			": its namespace " + a.netns + " is gone or not mounted; GC with -cri-socket deletes pods that are gone"
@@ -323,7 +323,7 @@ func (s Settings) checkOne(ctx context.Context, list *chain.List, a *attachment)
 	case errors.Is(err, errors.ErrUnsupported):
 		return resultSkipped, ": " + err.Error()
 	default:
-		return resultBroken, fmt.Sprintf(": %v; create the pod again", err)
+		return resultBroken, fmt.Sprintf(": %v; recreate the pod", err)
 	}
 }
 

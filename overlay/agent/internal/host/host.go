@@ -120,7 +120,7 @@ func DeviceGone(device string) string {
 
 	switch link, err := Link(device); {
 	case errors.Is(err, netif.ErrNotFound):
-		return fmt.Sprintf("the agent has just started, and the tunnel device %s is not there", device)
+		return fmt.Sprintf("the agent has just started, and the tunnel device %s does not exist", device)
 	case err == nil && !link.Up:
 		return fmt.Sprintf("the agent has just started, and the tunnel device %s is down", device)
 	}
@@ -181,7 +181,7 @@ func BridgeNetfilterFinding() reconcile.Finding {
 	return reconcile.Finding{
 		Code: codes.BrNetfilterMissing, Subject: "br_netfilter",
 		Message: "br_netfilter is not loaded, so pods of this node cannot reach each other through a Service, " +
-			"and isolated pods do not start",
+			"and pods that a policy isolates do not start",
 		Fix: "run modprobe br_netfilter on the host, and add it to /etc/modules-load.d",
 	}
 }

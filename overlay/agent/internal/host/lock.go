@@ -47,13 +47,13 @@ type busyError struct {
 }
 
 func (e *busyError) Error() string {
-	where := "not seen from here, perhaps in a container"
+	where := "its process is not visible, perhaps because it is in a container"
 	if e.pid != 0 {
 		where = fmt.Sprintf("pid %d", e.pid)
 	} else if e.name != "" {
 		where = fmt.Sprintf("%q", e.name) // quoted, because any process can bind the socket
 	}
-	return fmt.Sprintf("an agent of network %q runs on this host (%s): end it first", e.network, where)
+	return fmt.Sprintf("an agent of network %q runs on this host (%s): stop it first", e.network, where)
 }
 
 // Lock waits until no other agent of the network runs on this host, because two agents would undo
@@ -71,7 +71,7 @@ func Lock(ctx context.Context, network string, longest time.Duration, log *slog.
 		}
 
 		if !logged {
-			log.Info("waits until the other agent ends", "pid", busy.pid, "agent", busy.name, "longest", longest)
+			log.Info("waiting for the other agent to stop", "pid", busy.pid, "agent", busy.name, "longest", longest)
 		}
 		select {
 		case <-ctx.Done():

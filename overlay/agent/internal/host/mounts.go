@@ -53,7 +53,7 @@ func (before Mounts) Replaced() error {
 			return reconcile.Finding{
 				Code: codes.DirectoryReplaced, Subject: is.point,
 				Message: "the directory mounted at " + is.point + " was deleted or moved on the host",
-				Fix:     "restart the agent's container; Kubernetes does that by itself",
+				Fix:     "restart the agent's container; Kubernetes does that automatically",
 			}
 		}
 	}

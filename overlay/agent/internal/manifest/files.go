@@ -72,7 +72,7 @@ func (r *reader) readTree(root string) error {
 	files, faults := r.files, len(r.faults)
 	err := r.readDirectory(root)
 	if err == nil && r.files == files && len(r.faults) == faults {
-		return fmt.Errorf("read manifests in %s: does not have files that end in .yaml, .yml or .json", root)
+		return fmt.Errorf("read manifests in %s: found no .yaml, .yml or .json files", root)
 	}
 	return err
 }
@@ -95,7 +95,7 @@ func (r *reader) readDirectory(root string) error {
 		case entry.IsDir():
 			r.fail(r.readDirectory(path))
 		case err == nil && target.IsDir():
-			r.warn("%s: is a link to a directory, and is skipped; name it with a flag of its own", path)
+			r.warn("%s: is a link to a directory, and is skipped; pass it with its own -f", path)
 		case slices.Contains([]string{".yaml", ".yml", ".json"}, strings.ToLower(extension)):
 			if extension != strings.ToLower(extension) {
 				r.warn("%s: kubectl skips this file in a directory; write %s in lower case", path, extension)
@@ -280,7 +280,7 @@ func (r *reader) readYAML(s source) error {
 	case bytes.Contains(s.text, []byte("{{")):
 		return fmt.Errorf("%s: is not YAML, and looks like a template; render it first, as with helm template", s.at(""))
 	case strings.Contains(reason, "already set"):
-		return fmt.Errorf("%s: %s; remove one of the keys, or separate objects by a line with ---", s.file, reason)
+		return fmt.Errorf("%s: %s; remove one of the keys, or separate objects with a line with ---", s.file, reason)
 	case reason == "":
 		return fmt.Errorf("%s: is not a manifest: %w", s.at(""), err)
 	}

@@ -218,10 +218,10 @@ func (m manifest) decode(into any) error {
 
 	if wrong := new(json.UnmarshalTypeError); errors.As(err, &wrong) {
 		want := cmp.Or(map[reflect.Kind]string{
-			reflect.String: "a text; put it in quotes", reflect.Slice: "a list; start each item with a dash",
+			reflect.String: "a string; put it in quotes", reflect.Slice: "a list; start each item with a dash",
 			reflect.Struct: "an object", reflect.Map: "an object", reflect.Bool: "true or false",
 		}[wrong.Type.Kind()], "a whole number")
-		return m.errorf(lastKey(wrong.Field), "%s: has a value of the type %s, and needs %s", wrong.Field, wrong.Value, want)
+		return m.errorf(lastKey(wrong.Field), "%s: has a value of type %s, but needs %s", wrong.Field, wrong.Value, want)
 	}
 	if err != nil {
 		return m.errorf("", "%w", err)

@@ -70,7 +70,7 @@ func TestDirectories(t *testing.T) {
 	assert.Equal(t, []string{"ns/a", "ns/b", "ns/c", "ns/d"}, podNames(o))
 
 	_, err = Read([]string{filepath.Join(dir, "empty")}, nil, "ns")
-	require.ErrorContains(t, err, "does not have files that end in .yaml")
+	require.ErrorContains(t, err, "no .yaml")
 	_, err = Read([]string{filepath.Join(dir, "none")}, nil, "ns")
 	require.ErrorIs(t, err, os.ErrNotExist)
 }
@@ -137,12 +137,12 @@ func TestFaultsHaveFileAndPlace(t *testing.T) {
 		`"in" is not a valid`:       rule("from: [{podSelector: {matchExpressions: [{key: a, operator: in}]}}]"),
 
 		"needs a list; start each item with a dash":   rule("from: {podSelector: {}}"),
-		"needs a text; put it in quotes":              rule("from: [{podSelector: {matchLabels: {v: 1}}}]"),
+		"put it in quotes":                            rule("from: [{podSelector: {matchLabels: {v: 1}}}]"),
 		`policyTypes[0]: is "egress"`:                 policyHead + "spec: {policyTypes: [egress]}",
 		`:5: NetworkPolicy ns/p: apiVersion: is "v1"`: strings.Replace(policyHead, "networking.k8s.io/", "", 1),
 		`kind: "Networkpolicy" is not a kind`:         strings.Replace(policyHead, "Policy", "policy", 1),
 		"metadata.name: is missing":                   strings.Replace(policyHead, "name: p", "", 1),
-		"separate objects by a line with ---":         policyHead + podYAML,
+		"a line with ---":                             policyHead + podYAML,
 		"has the key":                                 `{"kind": "NetworkPolicy", "kind": "Pod"}`,
 		"is not YAML: line 6":                         "a:\n b: c: d\n",
 		":6: is not JSON":                             "{}\n{",

@@ -116,7 +116,7 @@ func (r *reader) networkPolicy(m manifest) (any, error) {
 	ingressIgnored := converted.Ingress == nil && len(p.Spec.Ingress) > 0
 	egressIgnored := converted.Egress == nil && len(p.Spec.Egress) > 0
 	if ingressIgnored || egressIgnored {
-		r.warn("%s: %v has rules for a direction that policyTypes omits; they do not have an effect",
+		r.warn("%s: %v has rules for a direction that policyTypes omits; they have no effect",
 			m.at("policyTypes"), m.header)
 	}
 	return converted, nil
@@ -220,7 +220,7 @@ func (v *validator) metadata(meta metav1.ObjectMeta) {
 }
 
 func (v *validator) spec(s networkingv1.NetworkPolicySpec) {
-	v.check(len(s.PolicyTypes) <= 2, "spec.policyTypes", "has %d items; name each direction once", len(s.PolicyTypes))
+	v.check(len(s.PolicyTypes) <= 2, "spec.policyTypes", "has %d items; list each direction once", len(s.PolicyTypes))
 	v.selector("spec.podSelector", &s.PodSelector)
 	for i, t := range s.PolicyTypes {
 		v.check(t == networkingv1.PolicyTypeIngress || t == networkingv1.PolicyTypeEgress,
@@ -281,7 +281,8 @@ func (v *validator) block(path string, b *networkingv1.IPBlock) {
 	for i, cidr := range b.Except {
 		path := fmt.Sprintf("%s.except[%d]", path, i)
 		if p := parse(path, cidr); p.IsValid() && whole.IsValid() {
-			v.check(whole.Contains(p.Addr()) && p.Bits() > whole.Bits(), path, "is %s; use a part of %s", cidr, b.CIDR)
+			v.check(whole.Contains(p.Addr()) && p.Bits() > whole.Bits(), path, "is %s; use a smaller prefix within %s",
+				cidr, b.CIDR)
 		}
 	}
 }
@@ -302,7 +303,7 @@ func (v *validator) port(path string, p networkingv1.NetworkPolicyPort) {
 
 	if p.EndPort != nil {
 		v.check(numbered && *p.EndPort >= p.Port.IntVal && validation.IsValidPortNum(int(*p.EndPort)) == nil,
-			path+".endPort", "is %d; give port a number, and use one from there to 65535", *p.EndPort)
+			path+".endPort", "is %d; port must be a number, and endPort must be between port and 65535", *p.EndPort)
 	}
 }
 
@@ -327,7 +328,8 @@ func (v *validator) clusterObject(path string, object map[string]any) {
 				v.check(value["destinationPort"] != nil, path, "lacks destinationPort; use the range 1 to 65535 for all")
 			case "range":
 				start, isNumber := value["start"].(int64)
-				v.check(!isNumber || value["end"] != start, path, "starts and ends at %d; use number instead", start)
+				v.check(!isNumber || value["end"] != start, path, "starts and ends at %d; use the field number instead of a range",
+					start)
 			}
 			v.clusterObject(path, value)
 		}
@@ -337,7 +339,7 @@ func (v *validator) clusterObject(path string, object map[string]any) {
 // clusterList is clusterObject for the list under a key.
 func (v *validator) clusterList(path, key string, items []any) {
 	v.check(len(items) > 0 || !slices.Contains([]string{"protocols", "networks", "domainNames"}, key), path,
-		"is empty; add an item, or leave it out")
+		"is empty; add an item, or omit it")
 	if len(items) > maxItems {
 		v.check(false, path, "has %d items; use at most %d, and add another rule or policy", len(items), maxItems)
 		return
@@ -349,7 +351,7 @@ func (v *validator) clusterList(path, key string, items []any) {
 		case map[string]any:
 			maps.DeleteFunc(item, func(_ string, value any) bool { return value == nil })
 			v.check(len(item) <= 1 || !slices.Contains([]string{"from", "to", "protocols"}, key), at,
-				"has %d fields; start each with a dash", len(item))
+				"has %d fields; make each a separate list item", len(item))
 			v.clusterObject(at, item)
 		case string:
 			v.check(slices.Index(items, any(item)) == i, path, "has %s twice; remove one", item)

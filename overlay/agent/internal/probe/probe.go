@@ -110,8 +110,8 @@ func (p *Prober) probe(ctx context.Context, self, peer overlay.Peer) {
 		return
 	}
 
-	line := fmt.Sprintf("node %q: tunnel address %q: does not answer pings; "+
-		"see whether the node is up, and whether firewalls pass %s",
+	line := fmt.Sprintf(
+		"node %q: tunnel address %q: does not answer pings; check that the node is up, and that firewalls allow %s",
 		peer.Name, silent, Traffic(self, peer, p.Backend))
 	p.silent[peer.Name] = overlay.Problem{Node: peer.Name, Kind: Unreachable, Value: silent.String(), Message: line}
 	if !before {
@@ -130,7 +130,7 @@ func Traffic(self, peer overlay.Peer, d overlay.Description) string {
 	switch {
 	case !peer.Underlay.IsValid():
 		own := cmp.Or(self.Public, self.Underlay)
-		return fmt.Sprintf("%s from that node, which only dials out, to %v", Packets(d), own)
+		return fmt.Sprintf("%s from that node, which has no public address, to %v", Packets(d), own)
 	case self.Public.IsValid() && !peer.Private:
 		return fmt.Sprintf("ICMP and %s between %v and %v (nodes behind one NAT may need a common site)",
 			Packets(d), self.Public, peer.Underlay)
@@ -145,7 +145,7 @@ func Packets(d overlay.Description) string {
 	case d.Encrypted && d.Packets.Protocol == 0:
 		return "the UDP port of the encrypted tunnel"
 	case d.Packets == overlay.Packets{}:
-		return "the addresses of pods"
+		return "packets with pod IPs"
 	}
 	return tunnels.Name(d.Packets)
 }

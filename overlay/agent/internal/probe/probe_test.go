@@ -12,7 +12,7 @@ import (
 
 func TestTrafficNamesThePacketsOfTheBackend(t *testing.T) {
 	for want, d := range map[string]overlay.Description{
-		"the addresses of pods":                {},
+		"packets with pod IPs":                 {},
 		"UDP port 4789":                        {Packets: overlay.Packets{Port: 4789}},
 		"the UDP port of the encrypted tunnel": {Packets: overlay.Packets{Port: 4789}, Encrypted: true},
 		"IP protocol 50":                       {Packets: overlay.Packets{Protocol: 50}, Encrypted: true},

@@ -109,7 +109,7 @@ func Retry(ctx context.Context, name string, longest time.Duration, warn func(er
 		causes := text.Findings(codes.PartFailed, name, err)
 		warn(reconcile.Finding{
 			Code: causes[0].Code, Subject: causes[0].Subject,
-			Message: name + ": " + text.Join(causes), Fix: "the agent tries again",
+			Message: name + ": " + text.Join(causes), Fix: "the agent will retry",
 		})
 		if !wait.Sleep(ctx, pause) {
 			return

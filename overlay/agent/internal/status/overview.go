@@ -108,7 +108,7 @@ func Ask(ctx context.Context, socket string) (v Overview, err error) {
 // Get fetches a page from the agent's socket and decodes its JSON. If the page fails, its body becomes the error.
 func Get(ctx context.Context, socket, page string, into any) error {
 	if socket == "" {
-		return errors.New("the socket of the agent is not known; give -socket or -status-file")
+		return errors.New("the agent's socket is unknown; set -socket or -status-file")
 	}
 
 	ctx, cancel := context.WithTimeout(ctx, host.AskTimeout)
@@ -127,15 +127,15 @@ func Get(ctx context.Context, socket, page string, into any) error {
 		err = json.NewDecoder(answer.Body).Decode(into)
 	}
 	if err != nil {
-		return fmt.Errorf("the agent does not answer: %w; "+
-			"if it runs, run this as root, with the agent's -status-file or -socket", err)
+		return fmt.Errorf(
+			"the agent does not answer: %w; if it is running, run this as root, with the agent's -status-file or -socket", err)
 	}
 	return nil
 }
 
 func responseError(answer *http.Response) error {
 	if answer.StatusCode == http.StatusNotFound {
-		return errors.New("the running agent does not have this command; use the version of the program that it runs")
+		return errors.New("the running agent does not support this command; use the same version as the agent")
 	}
 	reason, _ := io.ReadAll(io.LimitReader(answer.Body, 64<<10)) // a part of the reason is better than none
 	return errors.New(cmp.Or(strings.TrimSpace(string(reason)), answer.Status))

@@ -84,7 +84,7 @@ func (r *Reporter) SetFindings(found reconcile.Findings) {
 
 	for _, f := range Select(before, reconcile.Warning, reconcile.Advisory, reconcile.Note) {
 		if !slices.Contains(r.found, f) {
-			r.Log.Info("this is over", logAttrs(f)...)
+			r.Log.Info("finding resolved", logAttrs(f)...)
 		}
 	}
 }
@@ -204,7 +204,7 @@ func (r *Reporter) publish(current Report, before *Report) {
 		slices.Equal(last.Blockers, current.Blockers):
 	case current.Ready && len(current.Blockers) > 0: // normal during a start; a fault has a warning of its own
 		for _, f := range current.Of(reconcile.Blocker) {
-			r.Log.Info("a rollout waits for this agent", logAttrs(f)...)
+			r.Log.Info("this agent is blocking the rollout", logAttrs(f)...)
 		}
 	case current.Ready:
 		r.Log.Info("ready: pods can be attached")
@@ -281,7 +281,8 @@ func (f Facts) Failures() (found reconcile.Findings) {
 		}
 
 		for _, failing := range t.Failing {
-			err := fmt.Errorf("%s is not as it should be, which may cost packets of pods: %w", t.Name, f.Explain(failing))
+			// A KeyError begins with the name of its target.
+			err := fmt.Errorf("pods may lose packets, because the agent cannot reconcile the %w", f.Explain(failing))
 			found = append(found, failure(t.Name, err))
 		}
 	}

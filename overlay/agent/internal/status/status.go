@@ -89,7 +89,7 @@ func Ready(path string) error {
 	case r.Ready:
 		return nil
 	case r.Reason == "":
-		return fmt.Errorf("not ready: the agent gives no reason in %s, see its log", path)
+		return fmt.Errorf("not ready: the agent gives no reason in %s; see its log", path)
 	}
 	return fmt.Errorf("not ready: %s", text.OneLine(r.Reason))
 }
@@ -118,7 +118,7 @@ func Read(path string) (Report, error) {
 
 	r := Report{Version: 1}
 	if err := json.Unmarshal(data, &r); err != nil {
-		return Report{}, fmt.Errorf("%s: %w; see whether an agent writes it", path, err)
+		return Report{}, fmt.Errorf("%s: %w; check that an agent writes it", path, err)
 	}
 	r.upgrade()
 	return r, nil
@@ -130,7 +130,8 @@ const longestRound = 5 * time.Minute
 func Health(s reconcile.Status) error {
 	if busy := s.Time.Sub(s.BusySince); !s.BusySince.IsZero() && busy > longestRound {
 		return reconcile.Finding{
-			Code: codes.RoundStuck, Message: fmt.Sprintf("a round has been running for %v", busy.Round(time.Second)),
+			Code: codes.RoundStuck, Message: fmt.Sprintf("a reconciliation round has been running for %v",
+				busy.Round(time.Second)),
 			Fix: "save /debug/pprof/goroutine for a bug report, and restart the agent",
 		}
 	}
@@ -213,7 +214,7 @@ func heldDeletes(target string, held []string) reconcile.Findings {
 		return nil
 	}
 	return text.Lines(codes.DeletesHeld, target,
-		fmt.Sprintf("%s: %d deletes are held back, such as %s", target, len(held), held[0]))
+		fmt.Sprintf("%s: %d deletes are held back as a precaution, such as %s", target, len(held), held[0]))
 }
 
 // failure returns the warning for the error of a target.

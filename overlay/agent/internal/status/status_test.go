@@ -70,7 +70,7 @@ func TestAFailingPartIsAWarning(t *testing.T) {
 		Retry(t.Context(), "part", QuickRetry, func(err error) { warnings = append(warnings, err) },
 			func(context.Context) error { return results[len(warnings)] })
 		require.Equal(t, []error{reconcile.Finding{
-			Code: codes.PartFailed, Subject: "part", Message: "part: the host lacks it", Fix: "the agent tries again",
+			Code: codes.PartFailed, Subject: "part", Message: "part: the host lacks it", Fix: "the agent will retry",
 		}, nil}, warnings)
 	})
 }
@@ -103,6 +103,16 @@ func TestAFailingKeyIsReportedOnce(t *testing.T) {
 	assert.Equal(t, reconcile.Findings{
 		{Level: FromTarget, Code: codes.TargetFailing, Subject: "routes", Message: "routes key: error"},
 	}, r.Of(FromTarget))
+}
+
+func TestAFailureNamesItsTargetOnce(t *testing.T) {
+	const target = "MTU of pods"
+	f := Facts{Local: []string{target}, Explain: func(err error) error { return err }}
+	f.Engine.Targets = []reconcile.TargetStatus{
+		{Name: target, Failing: []reconcile.KeyError{{Target: target, Key: "cni0", Err: errors.New("is refused")}}},
+	}
+
+	assert.Equal(t, 1, strings.Count(f.Failures()[0].Message, target))
 }
 
 // All targets can look converged between a change of the Pod CIDRs and the new conflist.
@@ -138,5 +148,5 @@ func TestEachFindingHasALogLineOfItsOwn(t *testing.T) {
 
 	assert.Contains(t, log.String(), " reason=one code=a finding=blocker\n")
 	assert.Contains(t, log.String(), " reason=two code=b finding=blocker\n")
-	assert.Contains(t, log.String(), `msg="this is over" reason=three code=c finding=note`)
+	assert.Contains(t, log.String(), `msg="finding resolved" reason=three code=c finding=note`)
 }

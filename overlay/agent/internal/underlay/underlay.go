@@ -59,7 +59,7 @@ func (s Settings) Validate() error {
 	case !slices.Contains([]string{"never", "same-link", "always"}, s.Direct):
 		return cli.Invalid("-direct", s.Direct, "is not known", "use never, same-link or always")
 	case s.Link != "" && len(s.Within) > 0:
-		return errors.New("-underlay-interface: has no meaning with -underlay-cidrs; leave out one of the two")
+		return errors.New("-underlay-interface: cannot be combined with -underlay-cidrs; omit one of them")
 	}
 	return nil
 }
@@ -101,8 +101,8 @@ func (o *Observer) Follow() error {
 	if err != nil || len(has) == 0 {
 		return reconcile.Finding{
 			Code: codes.UnderlayInterface, Subject: o.Link,
-			Message: fmt.Sprintf("-underlay-interface=%q: %v", o.Link, cmp.Or(err, errors.New("does not have an address"))),
-			Fix:     "name the interface that leads to the other nodes",
+			Message: fmt.Sprintf("-underlay-interface=%q: %v", o.Link, cmp.Or(err, errors.New("has no IP address"))),
+			Fix:     "set it to the interface that leads to the other nodes",
 		}
 	}
 
@@ -145,9 +145,9 @@ func (o *Observer) NotDirect() error {
 	}
 	return reconcile.Finding{
 		Code: codes.NotDirect, Subject: t.Self.Underlay.String(),
-		Message: fmt.Sprintf("-direct=always: the node's address %v is on the loopback or a dummy, "+
+		Message: fmt.Sprintf("-direct=always: the node's address %v is on a loopback or dummy interface, "+
 			"so packets take the tunnel", t.Self.Underlay),
-		Fix: "use -direct=never, or give all nodes an address of their common link",
+		Fix: "use -direct=never, or give all nodes an address in a shared subnet",
 	}
 }
 
@@ -159,7 +159,7 @@ func (o *Observer) NotDirect() error {
 func (o *Observer) Observe(ctx context.Context) {
 	ns, err := netif.Current()
 	if err != nil {
-		o.Log.Warn("networks of this host are not known", "error", err)
+		o.Log.Warn("cannot read this host's networks", "error", err)
 		return
 	}
 	defer ns.Close()
@@ -167,7 +167,7 @@ func (o *Observer) Observe(ctx context.Context) {
 	addresses, offLink, err := o.hostAddresses(ctx, ns)
 	all, listErr := allAddresses(ctx)
 	if err := cmp.Or(err, listErr); err != nil {
-		o.Log.Warn("networks of this host are not known", "error", err)
+		o.Log.Warn("cannot read this host's networks", "error", err)
 		return
 	}
 
@@ -205,7 +205,7 @@ func (o *Observer) logNAT() {
 
 	o.public = t.Self.Public
 	if o.public.IsValid() {
-		o.Log.Info("this host does not have the node's address, and counts as behind NAT",
+		o.Log.Info("this host does not have the node's address, so the agent assumes that it is behind NAT",
 			"public", o.public, "private", t.Self.Underlay)
 	}
 }
@@ -364,8 +364,8 @@ func (o *Observer) formerBridgeFinding(link netif.Link, all []netif.Link) reconc
 	if ours {
 		owner = "this network's former plugin configuration"
 	}
-	f.Message = fmt.Sprintf("%s is the bridge of %s, and its pods do not reach the pods of %s",
-		link.Name, owner, cmp.Or(o.Bridge, "the present plugin"))
+	f.Message = fmt.Sprintf("%s is the bridge of %s, and its pods cannot reach the pods of %s",
+		link.Name, owner, cmp.Or(o.Bridge, "the current plugin"))
 	f.Fix = "recreate the pods on that bridge, including those of DaemonSets, then run ip link delete " + link.Name
 	return f
 }
