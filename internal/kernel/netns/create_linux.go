@@ -43,7 +43,7 @@ func Create(path string) (*NS, error) {
 		return nil, fmt.Errorf("create network namespace: %w", err)
 	}
 
-	if err := shareDir(filepath.Dir(path)); err != nil {
+	if err := os.MkdirAll(filepath.Dir(path), 0o755); err != nil {
 		return nil, fmt.Errorf("create network namespace %s: %w", path, err)
 	}
 
@@ -62,6 +62,11 @@ func Create(path string) (*NS, error) {
 
 // createAt creates a network namespace and bind-mounts it on the existing file at path.
 func createAt(path string) (*NS, error) {
+	// The file must exist first, or a concurrent Remove could find the directory empty and unmount it.
+	if err := shareDir(filepath.Dir(path)); err != nil {
+		return nil, err
+	}
+
 	var n *NS
 	err := onThread(func() (err error) {
 		if n, err = unshare(); err != nil {
@@ -127,13 +132,9 @@ func unmountAll(path string) error {
 	}
 }
 
-// shareDir creates dir and ensures that it is on a shared mount: if its mount is private, dir
+// shareDir ensures that dir is on a shared mount: if its mount is private, dir
 // is bind-mounted on itself and shared.
 func shareDir(dir string) error {
-	if err := os.MkdirAll(dir, 0o755); err != nil {
-		return err
-	}
-
 	return withLock(dir, func(dir string) error {
 		m, err := mountOf(dir)
 		if err != nil || m.shared {
