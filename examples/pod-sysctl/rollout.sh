@@ -94,9 +94,7 @@ check_nodes() {
 }
 
 # reconcile_rbac TEXT DRY_RUN makes the cluster's roles and bindings equal to those in TEXT.
-reconcile_rbac() {
-	feed "$1" --namespace "$namespace" auth reconcile --remove-extra-permissions --remove-extra-subjects --dry-run="$2"
-}
+reconcile_rbac() { feed "$1" auth reconcile --remove-extra-permissions --remove-extra-subjects --dry-run="$2"; }
 
 # check_rbac refuses to remove permissions, because that would affect the running plugin on all nodes at once.
 check_rbac() {
@@ -108,16 +106,20 @@ check_rbac() {
 }
 
 apply_rbac() {
-	previous_rbac=$(feed "$rbac" --namespace "$namespace" get --ignore-not-found -o json)
-	applied=$(feed "$rbac" --namespace "$namespace" apply)
+	previous_rbac=$(feed "$rbac" get --ignore-not-found -o json)
+	new_rbac=$(printf '%s\n' "$rbac" | while read -r object; do
+		present=$(feed "$object" get --ignore-not-found -o name) || exit
+		[ -n "$present" ] || printf '%s\n' "$object"
+	done)
+
+	trap restore_rbac EXIT
+	feed "$rbac" apply
 }
 
 # restore_rbac keeps the accounts that existed, because other nodes may use their tokens.
 restore_rbac() {
 	reconcile_rbac "$previous_rbac" none
-	for object in $(echo "$applied" | sed -n 's/ created$//p'); do
-		kube delete "$object"
-	done
+	feed "$new_rbac" delete --ignore-not-found
 }
 
 on_node() { kube "$@" --field-selector "spec.nodeName=$node"; }
@@ -209,7 +211,6 @@ deploy() {
 
 	echo "Trying the release on $node."
 	apply_rbac
-	trap restore_rbac EXIT
 	if [ -z "$previous" ]; then
 		apply '{}' "\"$node\""
 	else
@@ -241,7 +242,7 @@ clean_nodes() {
 
 uninstall() {
 	clean_nodes
-	feed "$rbac" --namespace "$namespace" delete --ignore-not-found
+	feed "$rbac" delete --ignore-not-found
 }
 
 echo "$timeout" | grep -qx '[1-9][0-9]*' || fail "TIMEOUT=$timeout: is not a number of seconds; use one such as 120"
