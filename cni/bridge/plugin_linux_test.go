@@ -47,7 +47,7 @@ func TestStatusOfReport(t *testing.T) {
 	}{
 		{
 			rule:  "missing",
-			words: []string{"the node agent has not reported yet", "does not exist", "see whether the agent runs"},
+			words: []string{"the node agent has not reported yet", "does not exist", "check that the agent runs"},
 		},
 		{rule: "ready", write: writes(`{"node":"a","ready":true,"problems":[{"ready":false}],"targets":{}}`)},
 		{rule: "ready, whatever the reason", write: writes(`{"ready":true,"reason":"none"}` + "\n")},
@@ -60,15 +60,15 @@ func TestStatusOfReport(t *testing.T) {
 			words: []string{"is not ready and gives no reason", "see its log"},
 		},
 		{rule: "directory", write: func(t *testing.T, file string) { require.NoError(t, os.Mkdir(file, 0o700)) },
-			words: []string{"cannot be read", "is not a regular file", "see whether the agent writes to that path"}},
+			words: []string{"cannot be read", "is not a regular file", "check that the agent writes to that path"}},
 		{rule: "named pipe", write: func(t *testing.T, file string) { require.NoError(t, unix.Mkfifo(file, 0o600)) },
 			words: []string{"is not a regular file"}},
 		{rule: "unreadable, also for root",
 			write: func(t *testing.T, file string) { require.NoError(t, os.Symlink(file, file)) },
-			words: []string{"cannot be read", "too many levels of symbolic links", "see whether the agent writes to that path"}},
+			words: []string{"cannot be read", "too many levels of symbolic links", "check that the agent writes to that path"}},
 		{
 			rule: "empty", write: writes(""),
-			words: []string{`is not a JSON object with "ready" and "reason"`, "unexpected end of JSON input", "see whether"},
+			words: []string{`is not a JSON object with "ready" and "reason"`, "unexpected end of JSON input", "check that"},
 		},
 		{
 			rule: "torn", write: writes(`{"ready":true,"node":"a`),
@@ -108,7 +108,7 @@ func TestStatusOfReport(t *testing.T) {
 func TestStatusOfTunnel(t *testing.T) {
 	e := newExecutable(t)
 	c := e.config("tunnelDevice", "tunnel0")
-	requireCode(t, e.status(t, c), cni.CodeNotAvailable, "tunnel0 does not exist", "see whether the agent runs")
+	requireCode(t, e.status(t, c), cni.CodeNotAvailable, "tunnel0 does not exist", "check that the agent runs")
 	e.addUplink(t, "tunnel0", e.addBridge(t, "other").Attrs().Name, 1450)
 	requireCode(t, e.status(t, c), cni.CodeNotAvailable, "tunnel0 is down", "ip link set tunnel0 up")
 	require.NoError(t, e.Conn.SetUp(e.link(t, "tunnel0")))

@@ -112,8 +112,9 @@ func (o Outcome) report(t *testing.T, seed uint64) {
 	t.Helper()
 	switch o.Verdict {
 	case Broken:
-		t.Errorf("%s %s be kept: %s\nseen: %s\nfix: %s\n%s",
-			rulesText(o.Rows), o.Strength, o.About, o.Seen, o.Fix, o.withRaceNote(rerunCommand(t.Name(), seed)))
+		t.Errorf("%s %s be kept: %s\nseen: %s\nfix: %s\n%s\n%s",
+			rulesText(o.Rows), o.Strength, o.About, o.Seen, o.Fix, "to read the rules: cnisanity -list -v, or cnitest.Rules",
+			o.withRaceNote(rerunCommand(t.Name(), seed)))
 	case Warned:
 		t.Logf("warning: %s %s be kept: %s\nseen: %s\nfix: %s", rulesText(o.Rows), o.Strength, o.About, o.Seen, o.Fix)
 	case FailedToRun:

@@ -142,7 +142,7 @@ func TestFromTheStartToUninstall(t *testing.T) {
 
 	two.Stop()
 	_, err = two.Run("uninstall")
-	require.ErrorContains(t, err, "2 interfaces of pods")
+	require.ErrorContains(t, err, "2 pod interfaces")
 	open.Delete()
 	closed.Delete()
 	requireUninstall(t, two)

@@ -75,7 +75,7 @@ func missingRanges() error {
 func (s server) plugin(typ string) cni.Plugin[Config] {
 	return cni.Plugin[Config]{
 		Type:   typ,
-		About:  "cnikit IPAM plugin " + typ + ": allocates IPs from configured ranges",
+		About:  "cnikit IPAM plugin " + typ + ": allocates IP addresses from configured ranges",
 		Add:    s.add,
 		Del:    s.del,
 		Check:  s.check,

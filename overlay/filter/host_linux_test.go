@@ -239,7 +239,7 @@ func TestObstaclesNameEachPath(t *testing.T) {
 	testenv.BridgeNetfilter(t)
 	t.Parallel()
 	for rules, want := range map[string]string{
-		"iptables -P FORWARD DROP": "policy of chain FORWARD in the nftables table ip filter: " +
+		"iptables -P FORWARD DROP": "policy of chain FORWARD in the nftables table ip filter " +
 			"drops packets between the pods of this node and of other nodes.* AcceptForward$",
 		"ip6tables-legacy -A FORWARD -s fd00::/16 -d fd00::/16 -j ACCEPT; ip6tables-legacy " +
 			"-P FORWARD DROP": "ip6tables-legacy drops packets from pods to addresses outside of the cluster; .*cluster $",
@@ -256,7 +256,7 @@ func TestObstaclesNameEachPath(t *testing.T) {
 		"iptables -A INPUT -p udp -s 192.0.2.2 -j DROP": "INPUT .* tunnel from other nodes, such as 192.0.2.2; " +
 			"accept UDP port 4789",
 		"iptables-legacy -A OUTPUT -p udp --dport 4789 -j DROP": "OUTPUT .* tunnel to other nodes",
-		"iptables -t raw -A PREROUTING -i eth0 -p udp -j DROP": "PREROUTING .* ip raw: " +
+		"iptables -t raw -A PREROUTING -i eth0 -p udp -j DROP": "PREROUTING .* ip raw " +
 			"drops packets of the tunnel from",
 		"iptables -A FORWARD -i pod -j ACCEPT; iptables -A FORWARD -o pod -j ACCEPT; iptables -P FORWARD DROP": "^$",
 	} {

@@ -177,7 +177,7 @@ func TestTLS(t *testing.T) {
 		},
 		"address is not in the certificate": {&rest.Config{
 			Host: secure.URL, TLSClientConfig: rest.TLSClientConfig{CAData: ca, ServerName: "api.invalid"},
-		}, []string{"x509:", "api.invalid", "that the certificate of the server names the address"}},
+		}, []string{"x509:", "api.invalid", "that the server's certificate covers the address"}},
 		"https to a plain port": {&rest.Config{Host: "https://" + a.Address}, []string{"one side speaks TLS"}},
 		"http to a TLS port": {
 			&rest.Config{Host: "http://" + secure.Address}, []string{"one side speaks TLS"},

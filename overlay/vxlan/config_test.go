@@ -32,7 +32,7 @@ func TestBadConfigurationNamesKeyValueReasonAndWayOut(t *testing.T) {
 		"device with a slash": {vxlan.Config{Device: "a/b"}, `device="a/b": contains '/'`},
 		"device with a blank": {vxlan.Config{Device: "a b"}, "contains ' '"},
 		"device pattern":      {vxlan.Config{Device: "vx%d"}, "contains '%'"},
-		"device all":          {vxlan.Config{Device: "all"}, "stands for many interfaces"},
+		"device all":          {vxlan.Config{Device: "all"}, "is reserved"},
 		"device dots":         {vxlan.Config{Device: ".."}, "is not an interface name"},
 		"network too long":    {vxlan.Config{Network: strings.Repeat("n", 250)}, "alias of a link"},
 		"network newline":     {vxlan.Config{Network: "a\nb"}, `network="a\nb"`},

@@ -109,9 +109,9 @@ func buildFlannel(t *testing.T) (manifest, file string) {
 
 // These are lines of check.
 const (
-	flannelCarries  = `ok +flannel +carries the packets of this node; next, .* flannel=bypass`
-	flannelBypassed = `ok +flannel +does not carry packets of this node; next, .* flannel=remove`
-	flannelRemoved  = `note +flannel +is gone, but \d of its pods run`
+	flannelCarries  = `ok +flannel +carries this node's traffic; next, .* flannel=bypass`
+	flannelBypassed = `ok +flannel +no longer carries this node's traffic; next, .* flannel=remove`
+	flannelRemoved  = `note +flannel +is gone, but \d of its pods`
 )
 
 func (o *migration) migrate(t *testing.T) {

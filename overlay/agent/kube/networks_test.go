@@ -177,7 +177,7 @@ func TestCleanupRemovesNothingOnADoubt(t *testing.T) {
 		},
 		"its keys are the data of the reference network": {
 			cluster: &Cluster{AnnotationPrefix: "data.cnikit.io", AgentSelector: ownSelector},
-			want:    `AnnotationPrefix="data.cnikit.io": has the backend data of the prefix cnikit.io`,
+			want:    `AnnotationPrefix="data.cnikit.io": is reserved for the backend data of the prefix cnikit.io`,
 		},
 	} {
 		t.Run(name, func(t *testing.T) {

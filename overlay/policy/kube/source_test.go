@@ -132,7 +132,8 @@ func TestListsWatchesAndRecovers(t *testing.T) {
 			"WATCH 6", "watch" + failed + "EOF", "WATCH 6", "<nil>",
 			"WATCH 6",
 			"LIST 6", "replace 1", "WATCH 2", "WATCH 2",
-			"watch" + failed + "the watch has ended at once, as behind a proxy that buffers answers or at the end of a server",
+			"watch" + failed + "the watch closed immediately; a proxy may be buffering responses, " +
+				"or the server is shutting down",
 		}, s.log)
 	})
 }

@@ -158,7 +158,7 @@ func (s *scene) testRightsWithdrawn() {
 					h.relay.cut()
 					next = next.Add(10 * time.Second)
 				}
-				return readyDespite("let a ClusterRole with the verbs get, list and watch")(st)
+				return readyDespite("a ClusterRole with the verbs get, list and watch")(st)
 			})
 		}
 		s.change()
