@@ -77,6 +77,7 @@ func TestEveryOutputNamesTheSameLevel(t *testing.T) {
 	log, err := os.Create(t.TempDir() + "/log")
 	require.NoError(t, err)
 	defer log.Close()
+
 	cmd := n.command(t, "run", "-level-file", levelFile)
 	cmd.Stderr = log
 	n.machine.Launch(t, cmd)

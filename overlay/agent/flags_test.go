@@ -71,8 +71,10 @@ func TestAReplacedFlagKeepsItsDefault(t *testing.T) {
 			return io.EOF
 		},
 	}}}
+
 	require.ErrorIs(t, agent.Run(t.Context(), c, "-mtu=9000", "-topology=star", "-network=other"), io.EOF)
 	assert.Equal(t, []any{1400, "other", "br7"}, []any{got.MTU, got.Network, got.Conflist.Bridge})
+
 	help := outputOf(t, c, "help", "run")
 	assert.Contains(t, help, "of the jumbo link")
 	assert.NotContains(t, help, "pod MTU")
@@ -82,6 +84,7 @@ func TestAFlagThatTheProgramDefinesTwiceIsAnError(t *testing.T) {
 	own := agent.Feature{Flags: func(f *flag.FlagSet) { f.Int("mtu", 0, "") }}
 	require.ErrorContains(t, agent.Run(t.Context(), agent.Config{Features: []agent.Feature{own, own}}),
 		"flag -mtu: the program defines it twice")
+
 	twice := agent.Config{Features: []agent.Feature{cri.Feature(""), cri.Feature("")}}
 	require.ErrorContains(t, agent.Run(t.Context(), twice), "flag -cri-socket: the program defines it twice")
 }
@@ -97,6 +100,7 @@ func TestACommandOfTheProgramReplacesOneOfTheSDK(t *testing.T) {
 				return err
 			},
 		}}}
+
 		assert.Equal(t, "mine", outputOf(t, c, name, "-socket=mine"))
 		assert.Equal(t, 1, strings.Count(outputOf(t, c, "help"), "\n  "+name+" "))
 		assert.ErrorContains(t, agent.Run(t.Context(), c, "-source=none"), "-source", "Run is always the agent")

@@ -39,6 +39,7 @@ func TestAFeatureAddsACommandWithArguments(t *testing.T) {
 				return nil
 			},
 		}
+
 		var output strings.Builder
 		c := Config{Features: []Feature{{Commands: []Command{trace}}}}
 		assert.Equal(t, want.code, Execute(t.Context(), c, strings.Fields(line), &output, &output), line)
@@ -50,6 +51,7 @@ func TestACommandOfTheProgramReplacesTheOneOfAFeature(t *testing.T) {
 	says := func(text string) []Command {
 		return []Command{{Name: "trace", Run: func(context.Context, io.Writer) error { return errors.New(text) }}}
 	}
+
 	var output strings.Builder
 	c := Config{Program: "p", Features: []Feature{{Commands: says("feature")}}, Commands: says("program")}
 	Execute(t.Context(), c, []string{"trace"}, &output, &output)

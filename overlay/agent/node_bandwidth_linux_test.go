@@ -51,6 +51,7 @@ func TestBandwidthThatOtherMeansInstall(t *testing.T) {
 	bin := h.path("opt", "cni", "bin")
 	require.NoError(t, os.Mkdir(h.path("opt"), 0o755))
 	h.install(t, exitOK, "-executables", imageDir(t), "-bin-dir", bin)
+
 	h.publish(t, nodeA())
 	h.startInMounts(t, "mount --bind "+h.path("opt")+
 		" /opt; for d in /etc/containerd /etc/crio; do [ ! -d $d ] || mount -t tmpfs none $d; done", "-bandwidth")

@@ -35,6 +35,7 @@ func TestTheBridgeIsKept(t *testing.T) {
 	// without a resync: only events start a repair
 	h.startReady(t, h.pluginFlags(t)...)
 	p := h.addPod(t, "pod")
+
 	outside := netip.MustParseAddr("192.0.2.1")
 	gateways := []netip.Addr{netip.MustParseAddr("10.244.1.1"), netip.MustParseAddr("fd00:1::1")}
 	for _, harm := range []string{
@@ -49,11 +50,13 @@ func TestTheBridgeIsKept(t *testing.T) {
 		h.locked(t, func() {}) // a port passes packets before it has its options
 		require.NoError(t, p.check(t), harm)
 	}
+
 	port, _, _ := strings.Cut(strings.Fields(h.do(t, "ip -o link show master cni0"))[1], "@")
 	for _, harm := range []string{"nomaster", "down"} {
 		h.do(t, "ip link set "+port+" "+harm)
 		p.reach(t, outside)
 	}
+
 	// also its link-local address, which it needs to find pods
 	h.locked(t, func() { h.do(t, "ip -6 addr flush dev cni0") })
 	require.Eventually(t, func() bool {
@@ -77,6 +80,7 @@ func TestARecreatedBridgeHasAllItsSettings(t *testing.T) {
 	h.do(t, "ip addr add 10.244.1.1/24 dev former")
 	c.up(t, "-conflist-template", h.path("template"))
 	web := h.addWebPod(t)
+
 	settings := func() []string {
 		link := regexp.MustCompile(`(mtu|promiscuity|nf_call_\w+|alias) \S+`)
 		sysctls := h.do(t, "sysctl -a -r conf.cni0.[^sk]") // stable_secret is unreadable; repairs add keep_addr_on_down
@@ -104,17 +108,21 @@ func TestABridgeOfAnotherPluginIsReported(t *testing.T) {
 	t.Parallel()
 	h := newHost(t, nodeA())
 	h.startReady(t, "-resync", "50ms")
+
 	h.do(t,
 		"ip link add cni0 type bridge", "ip addr add 10.244.1.1/24 dev cni0", "ip addr add fd00:1::1/64 dev cni0 nodad",
 		"ip link set cni0 up", "ip link add pod0 type veth peer name pod1", "ip link set pod0 master cni0 up",
 	)
 	h.unwarned(t)
+
 	h.do(t, "ip addr del 10.244.1.1/24 dev cni0")
 	h.warned(t, finding("foreign-bridge-damaged", "cni0", "[10.244.1.1/24]"))
 	h.do(t, "ip addr add 10.244.1.1/24 dev cni0")
 	h.unwarned(t)
+
 	h.do(t, "sysctl net.bridge.bridge-nf-call-iptables=0")
 	h.warned(t, finding("foreign-bridge-netfilter", "cni0", "nf_call_iptables 1"))
+
 	h.do(t, "ip link set cni0 down")
 	h.warned(t, finding("foreign-bridge-damaged", "cni0", "down"))
 }

@@ -21,6 +21,7 @@ func newChainedRig(t *testing.T, template string) *gateRig {
 	for _, name := range []string{"bridge", "ptp", "host-local"} {
 		require.NoError(t, os.Symlink(filepath.Join(reference, name), r.path("bin", name)))
 	}
+
 	require.NoError(t, os.Symlink("cnikit-bridge", filepath.Join(image, "cnikit-notices")))
 	r.put(t, "template", template)
 	r.extra = []string{"-conflist-template", r.path("template"), "-executables", image}
@@ -43,6 +44,7 @@ func TestPoliciesProtectThePodsOfReferencePlugins(t *testing.T) {
 			t.Parallel()
 			r := newChainedRig(t, template)
 			r.runWithPolicies()
+
 			free, web, db := r.add("free/free"), r.add("shop/web"), r.add("shop/db")
 			free.requireCutOff(t, db.ips[0], "directly after the ADD")
 			free.reach(t, web.ips[0])

@@ -16,6 +16,7 @@ func TestPlan(t *testing.T) {
 	flags := h.fileFlags()
 	assert.Contains(t, h.cli(t, exitFailed, "plan", flags...), "topology.json")
 	h.publish(t, nodeA(), nodeB())
+
 	before := h.state(t)
 	out := h.cli(t, exitFindings, "plan", h.pluginFlags(t, flags...)...)
 	for _, line := range []string{"+ cnikit.5000", "+ 10.244.2.0/24", "+ 10-cnikit.conflist", "+ cnikit-bridge"} {
@@ -40,6 +41,7 @@ func TestPlan(t *testing.T) {
 	assert.Equal(t, "nothing to do\n", h.cli(t, exitOK, "plan", flags...))
 	require.NoError(t, os.Chmod(h.conflist(), 0o666))
 	assert.Contains(t, h.cli(t, exitFindings, "plan", flags...), "all keys keep their values")
+
 	for content, want := range map[string]string{
 		`{"old":[],` + conflist[1:]: ".old: [] => absent",
 		"{":                         "is not a conflist",
@@ -58,6 +60,7 @@ func TestCheckPassesBeforeAndAfterTheInstallation(t *testing.T) {
 	h := newHost(t, nodeA(), nodeB())
 	h.put(t, "etc/containerd/config.toml", `plugins.cri.cni.conf_dir = "/net.d"`)
 	before := h.state(t)
+
 	r := h.check(t, exitOK, h.fileFlags()...)
 	for _, topic := range []string{
 		"rights", "kernel", "nodes", "tunnel", "sysctls", "routes", "firewall", "runtime", "other CNIs",
@@ -67,6 +70,7 @@ func TestCheckPassesBeforeAndAfterTheInstallation(t *testing.T) {
 	r.has(t, "ok", "pods", finding("", "", "MTU 1450"))
 	r.has(t, "note", "peers", finding("check-skipped", "", "UDP port 4789"))
 	assert.Empty(t, before.Diff(h.state(t)))
+
 	h.publish(t, nodeA()) // b would not answer
 	h.start(t)
 	h.status(t, isSettled)
@@ -80,6 +84,7 @@ func TestCheckFindsABlockedTunnelPort(t *testing.T) {
 	a := c.hosts[0]
 	a.awaitSocket(t)
 	a.check(t, exitOK).has(t, "ok", "peers", finding("", "", "2 of 2 "))
+
 	c.hosts[1].do(t, "iptables -I INPUT -p udp --dport 4789 -j DROP")
 	a.do(t, "iptables -I OUTPUT -d 192.0.2.3 -j DROP")
 	r := a.check(t, exitFindings)
@@ -87,6 +92,7 @@ func TestCheckFindsABlockedTunnelPort(t *testing.T) {
 	r.has(t, "note", "peers", finding("peer-unreachable", "c", "1 of 2 "))
 	r.has(t, "fail", "firewall", finding("firewall-drops-tunnel", "", "OUTPUT", "192.0.2.3"))
 	assert.Equal(t, 2, r.Faults)
+
 	a.do(t, "iptables -I OUTPUT -d 192.0.2.2 -j DROP")
 	a.check(t, exitFindings).has(t, "fail", "peers", finding("peer-unreachable", "", "2 of 2 "))
 }
@@ -148,6 +154,7 @@ func TestCheckNamesEachCause(t *testing.T) {
 			t.Parallel()
 			h := newHost(t, nodeA(), nodeB())
 			c.damage(t, h)
+
 			r := h.check(t, exitFindings, h.fileFlags()...)
 			r.has(t, "fail", c.topic, c.want)
 			assert.Equal(t, 1, r.Faults)
@@ -163,6 +170,7 @@ func TestCheckPrintsEachFlagOnce(t *testing.T) {
 	h.start(t, "-mtu", "1400", "-keep-source", "10.1.0.0/16", "-cri-socket", h.path("cri"))
 	h.status(t, isSettled)
 	h.awaitSocket(t)
+
 	assert.Regexp(t, `\nflags: -conf-dir=\S+ -cri-socket=\S+/cri -data-dir=\S+ -host-root=\S+ -keep-source=10.1.0.0/16,10.2.0.0/16 -mtu=1300 -node=a -resync=-1s -status-file=\S+ -topology=\S+\n`,
 		h.cli(t, exitOK, "check", "-host-root", h.dir, "-mtu=1300", "-keep-source=10.2.0.0/16"))
 }

@@ -75,6 +75,7 @@ func (c churn) measure(t *testing.T, name string, bursts, size int, change func(
 		}
 		return cpu, applied, deleted
 	}
+
 	_, applied0, deleted0 := cost()
 	cpu0 := a.cpu()
 	var delays []time.Duration
@@ -91,6 +92,7 @@ func (c churn) measure(t *testing.T, name string, bursts, size int, change func(
 		c.pods[0].await(t, c.pods[2].ips[1])
 		delays = append(delays, time.Since(began).Round(time.Millisecond))
 	}
+
 	cpu, applied, deleted := cost()
 	changes := bursts * (size + 2)
 	slices.Sort(delays)
@@ -99,6 +101,7 @@ func (c churn) measure(t *testing.T, name string, bursts, size int, change func(
 		float64(applied-applied0)/float64(changes),
 		float64(deleted-deleted0)/float64(changes), delays[bursts/2], delays[bursts*99/100],
 		total(proc+"/status", `VmHWM:\s+(\d+)`)>>10)
+
 	require.Greater(t, applied, applied0, name)
 	require.LessOrEqual(t, max(applied-applied0, deleted-deleted0), writesPerNode*changes, name)
 }
@@ -119,6 +122,7 @@ func TestChurnCostsABoundedNumberOfWrites(t *testing.T) {
 			c.api = newAPIServer(t, a, slices.Concat(c.nodes, nodes)...)
 			a.startOn(t, c.api)
 			c.up(t)
+
 			requireNoLoss(t, c.pods[0], c.pods[1], func() { c.scenarios(t, nodes, bursts) })
 			a.shows(t, "ip route show proto 155", "via", size+2)
 			a.shows(t, "bridge fdb show dev cnikit.5000", "dst 172.17.", size)

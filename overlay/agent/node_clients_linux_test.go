@@ -19,6 +19,7 @@ func TestARoutedClientDoesNotPassAPolicyAsTheNode(t *testing.T) {
 	c.publish(t)
 	client.do(t, "ip route add 10.244.0.0/16 via 192.0.2.1")
 	client.do(t, "ip route add fd00:2::/64 via 2001:db8::1")
+
 	api := newAPIServer(t, a, c.nodes...)
 	a.startOn(t, api, "-network-policy", "-translate-sources")
 	b.start(t)
@@ -28,6 +29,7 @@ func TestARoutedClientDoesNotPassAPolicyAsTheNode(t *testing.T) {
 	for _, h := range []*host{a, b} {
 		h.setRPFilter(t, "all", "2")
 	}
+
 	requireSources := func(want ...string) {
 		for family, ip := range server.ips {
 			rig.Await(t, "the pod sees "+want[family], func() bool {
@@ -39,6 +41,7 @@ func TestARoutedClientDoesNotPassAPolicyAsTheNode(t *testing.T) {
 		api.putJSON("NetworkPolicy", fmt.Sprintf(
 			`{"metadata":{"namespace":"shop","name":"db"},"spec":{"ingress":[{"from":[%s]}]}}`, blocks))
 	}
+
 	requireSources("10.244.1.0", "fd00:1::")
 
 	allow(`{"ipBlock":{"cidr":"0.0.0.0/0","except":["192.0.2.3/32"]}},{"ipBlock":{"cidr":"fd00::/8"}}`)

@@ -42,6 +42,7 @@ func TestPodsThatClusterPoliciesMaySelectNeedTheAgent(t *testing.T) {
 	r := newClusterRig(t)
 	r.enforce()
 	r.status(t, policiesHold)
+
 	system, web, db := r.add("system/system"), r.add("shop/web"), r.add("shop/db")
 	system.requireCutOff(t, db.ips[0], "directly after the ADD")
 	web.reach(t, db.ips[1])
@@ -60,6 +61,7 @@ func TestPodsThatClusterPoliciesMaySelectNeedTheAgent(t *testing.T) {
 	r.kill(t)
 	r.add("system/alone").reach(t, system.ips[1])
 	r.requireWaits("created/later", "protects the namespace created")
+
 	r.api.permit()
 	r.api.putJSON("Namespace", `{"metadata":{"name":"plain","labels":{"tenant":"b"}}}`)
 	r.enforce()
@@ -78,6 +80,7 @@ func TestPodsThatClusterPoliciesMaySelectNeedTheAgent(t *testing.T) {
 func TestFirstListOfClusterPoliciesNeedsItsPermission(t *testing.T) {
 	long(t)
 	r := newClusterRig(t)
+
 	flags := r.extra
 	r.extra = nil
 	r.enforce()
@@ -97,6 +100,7 @@ func TestFirstListOfClusterPoliciesNeedsItsPermission(t *testing.T) {
 	r.awaitWarning(t, policiesForbidden(), false)
 	web := r.add("shop/web")
 	system.requireCutOff(t, web.ips[0], "with the permission")
+
 	r.stop(t)
 	marker := r.path("leases", ".cnikit-agent", "cnikit", "policy-cluster")
 	require.FileExists(t, marker)

@@ -21,6 +21,7 @@ func startTenantNodes(t *testing.T, rules string) (a, b *host, api *apiServer) {
 		"status":{"conditions":[{"type":"Established","status":"True"}]}}`)
 	api.putJSON("ClusterNetworkPolicy", `{"metadata":{"name":"red"},"spec":{"tier":"Admin","priority":1,
 		"subject":{"namespaces":{"matchLabels":{"tenant":"red"}}},`+rules+`}}`)
+
 	a.startOn(t, api, a.pluginFlags(t, "-network-policy", "-network-policy-cluster")...)
 	b.startOn(t, api.alsoOn(b), b.pluginFlags(t)...)
 	a.status(t, policiesHold)
@@ -36,6 +37,7 @@ func TestDenyHoldsBeforeTheKubeletReportsAPod(t *testing.T) {
 	db, web, job := a.addAsKubelet(t, "db"), b.addPod(t, "web"), b.addPod(t, "job")
 	api.putJSON("Pod", shopPod("web", `"nodeName":"b"`,
 		`"podIPs":[{"ip":"`+web.ips[0].String()+`"},{"ip":"`+web.ips[1].String()+`"}]`))
+
 	for _, ip := range db.ips {
 		web.await(t, ip)
 		job.requireCutOff(t, ip, "without a report")
@@ -52,15 +54,18 @@ func TestRelabeledNamespaceLosesNoAllowedPacket(t *testing.T) {
 		api.putJSON("Pod", shopPod(name, `"nodeName":"b"`,
 			`"podIPs":[{"ip":"`+p.ips[0].String()+`"},{"ip":"`+p.ips[1].String()+`"}]`))
 	}
+
 	api.putJSON("ClusterNetworkPolicy", `{"metadata":{"name":"green"},"spec":{"tier":"Admin","priority":2,
 		"subject":{"namespaces":{"matchLabels":{"tenant":"green"}}},"ingress":[{"action":"Deny",
 		"from":[{"pods":{"namespaceSelector":{},"podSelector":{"matchLabels":{"app":"job"}}}}]}]}}`)
 	api.Hold(func(r fakeapi.Request) bool {
 		return r.Resource == "pods" && !strings.Contains(r.Query.Get("fieldSelector"), "spec.nodeName=a")
 	})
+
 	for _, ip := range db.ips {
 		web.await(t, ip)
 	}
+
 	requireNoLoss(t, web, db, func() {
 		api.putJSON("Namespace", `{"metadata":{"name":"shop","labels":{"tenant":"green"}}}`)
 		a.serves(t, "/metrics", "cnikit_policy_listed 0")
@@ -79,6 +84,7 @@ func TestDeniedNodeIsClosedAtItsGatewayAndTunnel(t *testing.T) {
 	db, web, free := a.addAsKubelet(t, "db"), b.addPod(t, "web"), a.newPod(t, "free").named("blue/free")
 	api.putJSON("Pod", `{"metadata":{"namespace":"blue","name":"free"},"spec":{"nodeName":"a"}}`)
 	require.NoError(t, free.add(t))
+
 	db.await(t, web.ips[0])
 	for _, address := range []string{"10.244.2.0", "10.244.2.1", "fd00:2::", "fd00:2::1"} {
 		free.await(t, netip.MustParseAddr(address))

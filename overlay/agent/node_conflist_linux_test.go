@@ -31,6 +31,7 @@ func brokenTemplates(t *testing.T, h *host) map[string]string {
 func TestWithABadTemplateTheFirstConflistIsHeldBack(t *testing.T) {
 	t.Parallel()
 	h := newHost(t, nodeA(), nodeB())
+
 	for want, path := range brokenTemplates(t, h) {
 		h.start(t, "-conflist-template", path, "-resync", "50ms")
 		r := h.notReadyFor(t, finding("invalid-conflist", h.conflist(), path, want))
@@ -40,6 +41,7 @@ func TestWithABadTemplateTheFirstConflistIsHeldBack(t *testing.T) {
 		h.stop(t)
 		require.NoError(t, os.Remove(h.statusFile()))
 	}
+
 	const theirs = `{"cniVersion":"1.0.0","name":"theirs","plugins":[{"type":"theirs"}]}`
 	require.NoError(t, os.MkdirAll(h.path("net.d"), 0o755))
 	h.putConflist(t, theirs)
@@ -59,11 +61,13 @@ func TestWithABadTemplateTheConflistThatIsThereStays(t *testing.T) {
 	content := readText(t, h.conflist())
 	before, err := os.Stat(h.conflist())
 	require.NoError(t, err)
+
 	for want, path := range brokenTemplates(t, h) {
 		h.stop(t)
 		h.start(t, append([]string{"-conflist-template", path}, flags...)...)
 		h.warned(t, finding("invalid-conflist", h.conflist(), path, want))
 	}
+
 	assert.Equal(t, 4, strings.Count(h.log(),
 		`level=ERROR msg="cannot make a new conflist, so the existing file stays" error="-conflist-template=`),
 		"logged once by each")
@@ -75,10 +79,13 @@ func TestWithABadTemplateTheConflistThatIsThereStays(t *testing.T) {
 	require.NoError(t, h.runtimeStatus(t))
 	young := h.addPod(t, "young")
 	young.reach(t, old.ips[0])
+
 	h.publish(t, nodeA(), nodeB())
 	h.routes(t, []string{"10.244.2.0/24", "fd00:2::/64"}, nil)
+
 	require.NoError(t, os.Remove(h.conflist()))
 	awaitText(t, step, contentOf(h.conflist()), func(now string) bool { return now == content }, content)
+
 	require.NoError(t, old.del(t))
 	require.NoError(t, young.del(t))
 }
@@ -94,6 +101,7 @@ func TestWithABadTemplateAConflistForOtherPodCIDRsWillNotDo(t *testing.T) {
 			h.publish(t, nodeA())
 			h.startReady(t)
 			h.stop(t)
+
 			if whileDown {
 				h.publish(t, recreated())
 			}
@@ -102,8 +110,10 @@ func TestWithABadTemplateAConflistForOtherPodCIDRsWillNotDo(t *testing.T) {
 				h.status(t, func(r report) bool { return r.Ready && len(r.Warnings) > 0 })
 				h.publish(t, recreated())
 			}
+
 			h.notReadyFor(t, finding("invalid-conflist", h.conflist(), bad, "[10.244.1.0/24 fd00:1::/64]"))
 			assert.FileExists(t, h.conflist(), "pods can be deleted")
+
 			h.publish(t, nodeA())
 			h.status(t, isReady)
 		})
@@ -124,19 +134,23 @@ func TestTheConflistListsVersionsThatAllPluginsSpeak(t *testing.T) {
 	h := newHost(t, nodeA())
 	h.put(t, "template", templateWith(`{"type":"portmap"}`))
 	args := []string{"-bin-dir", h.path("bin"), "-executables", imageDir(t), "-conflist-template", h.path("template")}
+
 	h.putPlugin(t, "portmap", `"0.4.0","1.0.0"`)
 	h.start(t, args...) // without a resync: only events start an update
 	h.status(t, isReady)
 	h.awaitConflist(t, `"1.1.0"`, false)
 	assert.Contains(t, h.log(), `plugin \"portmap\" speaks no CNI 1.1.0`)
+
 	h.putPlugin(t, "portmap", `"0.4.0","1.0.0","1.1.0"`)
 	h.awaitConflist(t, `"1.1.0"`, true)
+
 	require.NoError(t, os.Remove(h.path("bin", "portmap")))
 	h.awaitConflist(t, `"1.1.0"`, false)
 	h.stop(t)
 
 	h.installConflist(t, append(args, "-pod-cidrs", "10.244.1.0/24")...)
 	h.awaitConflist(t, `"1.1.0"`, false)
+
 	h.putPlugin(t, "portmap", `"1.0.0","1.1.0"`)
 	h.installConflist(t, append(args, "-pod-cidrs", "10.244.1.0/24", "-disable-gc")...)
 	h.awaitConflist(t, `"1.1.0"`, true)
@@ -152,6 +166,7 @@ func TestWithoutADirectoryOfPluginsOthersCountAsOld(t *testing.T) {
 	h.awaitConflist(t, `"1.1.0"`, true)
 	h.awaitConflist(t, `"1.0.0"`, true)
 	h.stop(t)
+
 	h.put(t, "template", templateWith(`{"type":"portmap"}`))
 	h.start(t, "-conflist-template", h.path("template"))
 	h.awaitConflist(t, `"1.1.0"`, false)
@@ -164,8 +179,10 @@ func TestHostPort(t *testing.T) {
 	before := h.state(t)
 	p, server := serveHostPort(t, h)
 	defer server.Close()
+
 	require.NoError(t, dial(h.ns, "127.0.0.1:8080", patience))
 	require.NoError(t, p.check(t))
+
 	require.NoError(t, p.del(t))
 	h.stop(t)
 	h.uninstall(t, exitOK)

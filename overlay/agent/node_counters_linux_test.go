@@ -47,6 +47,7 @@ func TestEveryDropHasACounter(t *testing.T) {
 	const template = `{"cniVersion":"1.1.0","name":"cnikit","plugins":[{"type":"cnikit-%s","ipMasq":true,%s
 		"ipam":{"type":"cnikit-ipam","dataDir":%q,"ranges":[[{"subnet":"10.244.1.0/24"}],[{"subnet":"fd00:1::/64"}]]}},
 		{"type":"cnikit-portmap","capabilities":{"portMappings":true}}]}`
+
 	for _, c := range []struct {
 		plugin, keys string
 		tables       []string
@@ -62,6 +63,7 @@ func TestEveryDropHasACounter(t *testing.T) {
 			r.put(t, "template", fmt.Sprintf(template, c.plugin, c.keys, r.path("leases")))
 			r.runWithPolicies("-conflist-template", r.path("template"), "-network-policy-own-node",
 				"-network-policy-log", "-network-policy-audit-namespaces=new")
+
 			db := r.newPod(t, "db").named("shop/db")
 			db.mapPort(8080, 80)
 			require.NoError(t, db.add(t))

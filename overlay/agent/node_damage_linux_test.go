@@ -28,6 +28,7 @@ func TestDamageIsRepairedOrReported(t *testing.T) {
 		}
 	}
 	run("ip link add other up type vxlan id 7 dstport 4790; ip route add 198.51.100.0/24 dev other")
+
 	const repaired = "msg=round"
 	for _, tc := range firstOrAll(t, []struct{ damage, logged, undo string }{
 		{"ip link del cnikit.5000", repaired, ""},
@@ -54,9 +55,11 @@ func TestDamageIsRepairedOrReported(t *testing.T) {
 			before := len(a.log())
 			run(tc.damage)
 			require.NoError(t, a.agent.Process.Signal(syscall.SIGCONT))
+
 			began := time.Now()
 			a.logsAfter(t, before, tc.logged)
 			t.Logf("%s: logged after %v", tc.damage, time.Since(began).Round(time.Millisecond))
+
 			if tc.undo == "join" {
 				require.NoError(t, c.underlay.Join(t.Context(), a.ns, "eth0", netip.MustParsePrefix("192.0.2.1/24")))
 				c.pods[0].reach(t, c.pods[1].ips[0]) // the other nodes learn the new MAC address
@@ -67,9 +70,11 @@ func TestDamageIsRepairedOrReported(t *testing.T) {
 			a.status(t, func(r report) bool { return isSettled(r) && len(r.Warnings) == 0 && r.MTU == 1450 })
 			c.requireMesh(t)
 		})
+
 		a.shows(t, "nft list tables", "cnikit_overlay_cnikit", 1)
 		a.shows(t, "ip route", "198.51.100.0/24 dev other", 1)
 	}
+
 	requireNoLoss(t, c.pods[1], c.pods[2], func() {
 		run("ip addr del 192.0.2.1/24 dev eth0; ip addr add 192.0.2.101/24 dev eth0")
 		c.nodes[0].Addresses[0] = "192.0.2.101"
@@ -84,6 +89,7 @@ func TestAFullDiskIsAWarning(t *testing.T) {
 	require.NoError(t, syscall.Mount("tmpfs", disk, "tmpfs", 0, "size=64k"))
 	t.Cleanup(func() { require.NoError(t, syscall.Unmount(disk, syscall.MNT_DETACH)) })
 	flags, conflist := []string{"-conf-dir", disk, "-cache-file", disk + "/cache"}, "cat "+disk+"/10-cnikit.conflist"
+
 	h.publish(t, nodeA())
 	h.start(t, flags...)
 	h.status(t, isSettled)
@@ -96,6 +102,7 @@ func TestAFullDiskIsAWarning(t *testing.T) {
 	h.warned(t, finding("target-failing", "conflist", full), finding("cache-error", "", full))
 	h.routes(t, nodeB().PodCIDRs, nil)
 	h.shows(t, conflist, `"mtu": 1450`, 1)
+
 	require.NoError(t, os.Remove(disk+"/filler"))
 	h.publish(t, nodeA())
 	h.unwarned(t)
@@ -110,6 +117,7 @@ func TestPodCIDRsAreSwappedWhileDeletesAreHeld(t *testing.T) {
 	a.publish(t, c.nodes...)
 	a.startWithLongTimeouts(t)
 	c.up(t)
+
 	swapped := slices.Clone(c.nodes[:4])
 	swapped[1].PodCIDRs, swapped[2].PodCIDRs = swapped[2].PodCIDRs, swapped[1].PodCIDRs
 	requireNoLoss(t, c.pods[0], c.pods[3], func() {
@@ -119,6 +127,7 @@ func TestPodCIDRsAreSwappedWhileDeletesAreHeld(t *testing.T) {
 			fileShows(t, h.conflist(), swapped[i+1].PodCIDRs[0], 1)
 			require.NoError(t, c.pods[i+1].add(t))
 		}
+
 		held := func(r report) bool { return len(r.Targets["vxlan routes"].Held) == 40 }
 		a.publish(t, c.nodes[:4]...)
 		a.status(t, held)

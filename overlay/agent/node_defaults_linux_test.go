@@ -17,10 +17,12 @@ func TestAHostWithTheSysctlsOfKind(t *testing.T) {
 	h := c.hosts[0]
 	h.do(t, "sysctl net.ipv4.conf.all.rp_filter=1 net.ipv4.conf.eth0.rp_filter=1 net.bridge.bridge-nf-call-iptables=0")
 	client := c.up(t, "-plugin=auto", "-keep-source=10.0.0.0/8").pods[0]
+
 	server := h.runPod(t, "server")
 	h.do(t, "iptables -t nat -A PREROUTING -d 10.96.0.1 -p tcp -j DNAT --to-destination "+server.endpoint())
 	connect(t, client, server, "10.96.0.1:80").trips(t, 1)
 	require.Equal(t, "0\n", h.do(t, "sysctl -n net.bridge.bridge-nf-call-iptables"))
+
 	h.awaitSocket(t)
 	h.check(t, exitOK)
 	h.unwarned(t)
@@ -41,6 +43,7 @@ func TestAHealthyStartIsQuiet(t *testing.T) {
 		"-conflist-template", h.path("absent"))...)
 	h.serves(t, strictProbe, "200 OK")
 	h.status(t, isSettled)
+
 	log := h.log()
 	t.Log(log)
 	require.NotRegexp(t, "level=(WARN|ERROR)", log)
@@ -64,8 +67,10 @@ func TestANewNodeWithoutBridgeNetfilterUsesPTP(t *testing.T) {
 	api := newShopAPI(t, h)
 	h.startWithoutBridgeNetfilter(t, api, "-plugin=auto")
 	h.serves(t, strictProbe, "200 OK")
+
 	require.Regexp(t, "ptp.*br_netfilter", h.status(t, isSettled).Notes)
 	requireFinding(t, h.status(t, isSettled).NoteFindings, finding("plugin-choice", "ptp"))
+
 	other, web, db := h.addAsKubelet(t, "other"), h.addAsKubelet(t, "web"), h.addAsKubelet(t, "db")
 	web.reach(t, db.ips[0])
 	other.requireCutOff(t, db.ips[0], "by its policy")
@@ -90,6 +95,7 @@ func TestCheckPassesDespiteAFaultThatCostsNoTraffic(t *testing.T) {
 	h := newHost(t, nodeA())
 	h.start(t, "-cache-file=/proc/absent/topology")
 	h.status(t, isSettled)
+
 	unwritable := finding("cache-error", "/proc/absent/topology")
 	h.warned(t, unwritable)
 	h.awaitSocket(t)

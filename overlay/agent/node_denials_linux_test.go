@@ -21,6 +21,7 @@ func TestDenialsAreInMetricsAndLog(t *testing.T) {
 		h.serves(t, "/metrics", "cnikit_policy_listed 1")
 		h.status(t, policiesHold)
 	}
+
 	const series = `_packets_total{direction="ingress",pod_namespace="shop"} `
 	start("-network-policy-log", 1)
 	other, db := h.addAsKubelet(t, "other"), h.addAsKubelet(t, "db")
@@ -28,6 +29,7 @@ func TestDenialsAreInMetricsAndLog(t *testing.T) {
 		return fmt.Sprintf(`msg=%q direction=ingress from=%v from_pod=shop/other to=%v to_pod=shop/db protocol=udp port=%d`,
 			message, other.ips[0], db.ips[0], port)
 	}
+
 	h.serves(t, "/metrics", "cnikit_policy_denied"+series+"0\n")
 	sendDatagram(t, other.ns, netip.AddrPortFrom(db.ips[0], 5432), []byte{0})
 	require.NotContains(t, h.serves(t, "/metrics", "cnikit_policy_denied"+series+"1\n"), "cnikit_policy_audit")
@@ -40,6 +42,7 @@ func TestDenialsAreInMetricsAndLog(t *testing.T) {
 	h.serves(t, "/metrics", "cnikit_policy_audited"+series+"1\n", "cnikit_policy_denied"+series+"1\n")
 	h.logs(t, line("packet would be denied", 5433), 1)
 	other.reach(t, db.ips[1])
+
 	h.awaitSocket(t)
 	require.Regexp(t, `note: audit mode: .* namespaces new, shop \[policy-audit\]\n`, h.cli(t, 0, "status"))
 	h.stop(t)
@@ -66,12 +69,14 @@ func testTakeOverOfPolicies(t *testing.T, old release) {
 		h.logsAfter(t, logged, `target="policy rules" converged=true`)
 		h.status(t, policiesHold)
 	}
+
 	start(old)
 	other, web, db := h.addAsKubelet(t, "other"), h.addAsKubelet(t, "web"), h.addAsKubelet(t, "db")
 	denied, err := cnitest.OpenUDP(t.Context(), other.ns, db.ns, db.ips[0], step)
 	require.NoError(t, err)
 	defer denied.Close()
 	go denied.Run(t.Context())
+
 	for _, r := range []release{this, old, this} {
 		h.stop(t)
 		if r == old {

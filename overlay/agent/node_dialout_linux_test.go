@@ -10,6 +10,7 @@ func TestANodeThatDialsOutNeedsNoOpenPort(t *testing.T) {
 	b.do(t, "iptables -A INPUT -m conntrack --ctstate ESTABLISHED -j ACCEPT", "iptables -A INPUT -i eth0 -j DROP")
 	c.publishKeys(t)
 	c.up(t, "-backend=wireguard")
+
 	b.awaitSocket(t)
 	b.unwarned(t)
 	b.check(t, exitOK).has(t, "ok", "firewall", cause{})

@@ -118,9 +118,11 @@ func TestANodeThatEncryptsAloneWarns(t *testing.T) {
 	c.publishKeys(t)
 	b.start(t)
 	a.start(t, "-backend=wireguard", "-also-receive=vxlan")
+
 	silence := finding("wireguard-no-handshake", "", "51820")
 	a.awaitWarning(t, silence, true)
 	a.check(t, exitFindings).has(t, "fail", "peers", finding("", "b", "encrypted tunnel"))
+
 	b.restart(t, "-also-receive=wireguard")
 	a.awaitWarning(t, silence, false)
 }
@@ -141,6 +143,7 @@ func TestWireGuardAgent(t *testing.T) {
 	bare := a.do(t, "ip -br link", "ip route", "nft list tables")
 	c.publishKeys(t)
 	c.up(t, "-backend=wireguard")
+
 	requireMTU(t, 1440, c.pods...)
 	require.False(t, c.sendsUnencrypted(t))
 	require.Equal(t, c.pods[0].ips[0], deliver(t, c.pods[0].ns, c.pods[1].ns, c.pods[1].ips[0], []byte("kept")))
@@ -176,6 +179,7 @@ func (c *cluster) requireRotation(t *testing.T) {
 	old, next := a.keyCommand(t, "public-key"), a.keyCommand(t, "rotate-key", "-wait=0")
 	require.NotEqual(t, old, next)
 	a.warned(t, finding("backend-data-unpublished", "", next))
+
 	code, stdout, stderr := execute(t, "rotate-key", "-wait=100ms", "-wireguard-key-file", a.keyFile())
 	require.Equal(t, []any{exitFailed, next + "\n"}, []any{code, stdout})
 	require.Contains(t, stderr, "the old key is still in use")
@@ -191,6 +195,7 @@ func (c *cluster) requireRotation(t *testing.T) {
 		until := flow.Report().Back + 10
 		require.Eventually(t, func() bool { return flow.Report().Back >= until }, patience, step)
 	}
+
 	answers()
 	c.publishKey(t, 0, next)
 	a.status(t, func(r report) bool { return r.Features["tunnel"].(map[string]any)["publicKey"] == next })
@@ -198,6 +203,7 @@ func (c *cluster) requireRotation(t *testing.T) {
 	answers()
 	stop()
 	t.Log("during the rotation:", <-ended)
+
 	a.unwarned(t)
 	require.False(t, c.sendsUnencrypted(t))
 }
@@ -209,6 +215,7 @@ func TestWireGuardWithoutTheSteps(t *testing.T) {
 	a := c.hosts[0]
 	a.flags = append(a.flags, "-wireguard-key-file", a.keyFile())
 	c.up(t)
+
 	a.kill(t)
 	a.start(t, "-backend=wireguard")
 	if a.hasWireGuard(t) {
@@ -220,6 +227,7 @@ func TestWireGuardWithoutTheSteps(t *testing.T) {
 	}
 	a.shows(t, "ip link show type vxlan", "cnikit.5000", 0)
 	c.pods[0].requireCutOff(t, c.pods[1].ips[0], "the other node only has VXLAN")
+
 	a.restart(t)
 	c.requireMesh(t)
 	require.NotContains(t, a.do(t, "nft list tables"), "wireguard")

@@ -40,6 +40,7 @@ func TestExplainAgreesWithRealPackets(t *testing.T) {
 			{"from":[{"ipBlock":{"cidr":"10.244.0.0/16","except":["10.244.2.0/29"]}}],"ports":[{"port":"sql"}]},
 			{"from":[{"ipBlock":{"cidr":"fd00::/16"}}],"ports":[{"port":22}]}]}}`,
 		`{"metadata":{"namespace":"shop","name":"far"},"spec":{"podSelector":{"matchLabels":{"app":"far"}}}}`)
+
 	agent := h.command(t, slices.Concat([]string{"run"}, h.flags,
 		h.pluginFlags(t, "-network-policy", "-source", "kube", "-kubeconfig", api.endpoint.Kubeconfig()))...)
 	agent.Env = append(agent.Env, "KUBERNETES_PORT_443_TCP_ADDR=10.43.0.1")
@@ -47,6 +48,7 @@ func TestExplainAgreesWithRealPackets(t *testing.T) {
 	h.status(t, policiesHold)
 	h.awaitSocket(t)
 	fileShows(t, h.conflist(), `"gate"`, 1)
+
 	web, db := h.addAsKubelet(t, "web"), h.addAsKubelet(t, "db")
 	explain := func(code int, line string) string {
 		t.Helper()

@@ -69,6 +69,7 @@ func TestHostsExtensions(t *testing.T) {
 	socket := h.path("x", "guard", extension.SocketName)
 	meter := &extensiontest.Extension{}
 	extensiontest.Start(t, socket, meter.Serve)
+
 	h.start(t, flags...)
 	require.Equal(t, "eth0", h.hooked(t, extension.Attached, 1, "overlay", "device", "xdp", "socket")["xdp"].Interface)
 	require.Eventually(t, func() bool { return h.runtimeStatus(t) == nil }, patience, step)
@@ -77,6 +78,7 @@ func TestHostsExtensions(t *testing.T) {
 	require.NoError(t, errors.Join(web.check(t), client.add(t)))
 	place := h.hooked(t, extension.Attached, 1, "pod/client/eth0")["pod/client/eth0"]
 	require.Equal(t, []string{"shop/client-0", netif.HostName("client", "eth0")}, []string{place.Pod, place.Interface})
+
 	runs := meter.Runs()
 	client.reach(t, web.ips[0])
 	require.GreaterOrEqual(t, meter.Runs(), runs+4)
@@ -87,11 +89,13 @@ func TestHostsExtensions(t *testing.T) {
 	stop := extensiontest.Start(t, socket,
 		(&extensiontest.Extension{Deny: true, Hooks: []extension.Hook{{Entrypoint: "to_pod", Kind: datapath.Pre}}}).Serve)
 	h.hooked(t, extension.Attached, 2, "pod/web/eth0", "pod/client/eth0")
+
 	stop()
 	h.kill(t)
 	h.start(t, flags...)
 	h.hooked(t, extension.Cached, 3, "pod/web/eth0", "pod/client/eth0")
 	client.requireCutOff(t, web.ips[0], "the hook outlives both processes")
+
 	var refused *cni.Error
 	require.ErrorAs(t, h.newPod(t, "late").add(t), &refused)
 	require.Equal(t, cni.CodeTryAgain, refused.Code)
@@ -114,10 +118,12 @@ func TestEntrypointsAreRepairedOrReported(t *testing.T) {
 	extensiontest.Start(t, h.path("x", "guard", extension.SocketName), (&extensiontest.Extension{
 		Deny: true, Uniform: true, Hooks: []extension.Hook{{Entrypoint: "to_pod", Kind: datapath.Pre}},
 	}).Serve)
+
 	h.startInMounts(t, "true", flags...)
 	h.awaitPlugins(t)
 	web := h.newPod(t, "web")
 	require.NoError(t, errors.Join(web.add(t), web.check(t)))
+
 	index := h.index(t, netif.HostName("web", "eth0"))
 	toWeb := func(takeover ebpf.ProgramID) attach.Point {
 		if hasTCX(t) {

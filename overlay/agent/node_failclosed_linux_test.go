@@ -14,6 +14,7 @@ func TestWireGuardWarnsUntilItHasAllPodRanges(t *testing.T) {
 	a.do(t, "ip route add default via 192.0.2.2")
 	c.publishKeys(t)
 	c.up(t, "-backend=wireguard")
+
 	missing := finding("wireguard-no-pod-range", "10.244.1.0/24", "podRanges")
 	a.warned(t, missing)
 	a.serves(t, strictProbe, "200 OK")
@@ -24,6 +25,7 @@ func TestWireGuardWarnsUntilItHasAllPodRanges(t *testing.T) {
 
 	a.restart(t, "-backend=wireguard", "-wireguard-pod-ranges=10.244.0.0/16,fd00::/24")
 	a.unwarned(t)
+
 	a.publish(t, c.nodes[0])
 	a.shows(t, "ip route", "10.244.2.0/24", 0)
 	a.do(t, "iptables -A FORWARD -o eth0")

@@ -23,6 +23,7 @@ func newFaultyHost(t *testing.T) (*host, []cause) {
 	h.put(t, "net.d/05-other.conf", "{}")
 	h.put(t, "template", templateWith(`{"type":"absent"}`))
 	h.start(t, h.pluginFlags(t, "-masquerade=false", "-conflist-template", h.path("template"))...)
+
 	causes := []cause{
 		finding("conflicting-route", "10.244.1.128/25"), finding("conflist-precedence", h.path("net.d", "05-other.conf")),
 		finding("plugin-missing", h.conflist()),
@@ -38,10 +39,12 @@ func newFaultyHost(t *testing.T) (*host, []cause) {
 func TestCodesAppearInEveryOutput(t *testing.T) {
 	long(t)
 	h, causes := newFaultyHost(t)
+
 	var status report
 	require.NoError(t, json.Unmarshal([]byte(h.cli(t, exitOK, "status", "-json")), &status))
 	failed := findingsAt(h.check(t, exitFindings).Results, "fail")
 	statusText, checkText := h.cli(t, exitOK, "status"), h.cli(t, exitFindings, "check", "-host-root", h.dir)
+
 	for _, c := range causes {
 		requireFinding(t, status.warnings(), c)
 		requireFinding(t, failed, c)
@@ -55,6 +58,7 @@ func TestCodesAppearInEveryOutput(t *testing.T) {
 func TestWording(t *testing.T) {
 	long(t)
 	h, _ := newFaultyHost(t)
+
 	// The build, the flags, and the kernel's modules and mounts differ between machines.
 	local := regexp.MustCompile(`(?m)^(.*, kernel |flags: |note +(kernel|mounts) ).*\n`)
 	age := regexp.MustCompile(`(LAST CHANGE|\b[\dm]+s|-) +(\S+)\n`)

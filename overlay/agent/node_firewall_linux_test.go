@@ -23,10 +23,12 @@ func TestTheAgentBesideAFirewall(t *testing.T) {
 	} {
 		a.do(t, "iptables-nft "+rule)
 	}
+
 	start := func(h *host, flags ...string) {
 		h.publish(t, nodeA(), nodeB())
 		h.start(t, h.pluginFlags(t, flags...)...)
 	}
+
 	start(a, "-track-tunnel=never")
 	start(b)
 	a.warned(t, finding("firewall-drops-pods", "", "-accept-forward"),
@@ -49,6 +51,7 @@ func TestTheAgentBesideAFirewall(t *testing.T) {
 	q.requireCutOff(t, p.ips[0], "the source filter drops the translated address")
 	unknown := finding("unknown-tunnel-source", "", " 192.0.2.22;")
 	a.warned(t, unknown)
+
 	r := a.check(t, exitFindings)
 	r.has(t, "fail", "filter", unknown)
 	r.has(t, "note", "filter", finding("tunnel-drops", "", " 0 of pods"))
@@ -66,6 +69,7 @@ func TestTheFirstConflistWaitsForTheSourceFilter(t *testing.T) {
 	long(t)
 	testenv.Since(t, 5, 13, "a table with an owner")
 	h := newHost(t, nodeA(), nodeB())
+
 	owner := h.ns.Command(t.Context(), cnitest.Tool(t, "nft"), "-i")
 	commands, err := owner.StdinPipe()
 	require.NoError(t, err)

@@ -48,6 +48,7 @@ func flannelCluster(t *testing.T, size int, tunnel bool) *cluster {
 		c.startFlannel(t, i, tunnel)
 		c.pods = append(c.pods, h.flannelPod(t, i+1))
 	}
+
 	for i := range c.hosts {
 		c.routeByFlannel(t, i, tunnel, true)
 	}
@@ -173,18 +174,21 @@ func TestFromFlannelAndBack(t *testing.T) {
 		a.step(t, "beside", nextBypass)
 		assert.Empty(t, a.status(t, isReady).Warnings)
 		a.sendsBy(t, c.pods[1], "flannel.1", "flannel-v6.1")
+
 		young = a.runPod(t, "young")
 		for i, ip := range young.ips {
 			assert.NotEqual(t, c.pods[0].ips[i], ip)
 			c.pods[0].reach(t, ip)
 			c.pods[1].reach(t, ip)
 		}
+
 		b.step(t, "beside", nextBypass)
 
 		a.step(t, "bypass", nextRemove)
 		a.sendsBy(t, c.pods[1], "cnikit.5000")
 		a.do(t, "ip route replace 10.244.2.0/24 via 10.244.2.0 dev flannel.1 onlink") // flanneld restarts
 		a.sendsBy(t, c.pods[1], "cnikit.5000")
+
 		a.step(t, "beside", nextBypass)
 		a.sendsBy(t, c.pods[1], "flannel.1", "flannel-v6.1")
 		a.step(t, "bypass", nextRemove)
@@ -209,14 +213,17 @@ func TestFromFlannelAndBack(t *testing.T) {
 			c.startFlannel(t, i, true)
 			h.shows(t, "sysctl -n net.ipv4.conf.flannel/1.rp_filter", "2", 1)
 		}
+
 		a.stop(t)
 		out := a.uninstall(t, exitFailed, "-flannel=beside")
 		require.Contains(t, out, "nothing is removed: flannel lacks 2 routes")
+
 		a.start(t, "-flannel=beside")
 		for i, h := range c.hosts {
 			c.routeByFlannel(t, i, true, false)
 			h.sendsBy(t, c.pods[1-i], "flannel.1", "flannel-v6.1")
 		}
+
 		for _, h := range c.hosts {
 			h.stop(t)
 			out = h.uninstall(t, exitOK, "-flannel=beside")
@@ -226,6 +233,7 @@ func TestFromFlannelAndBack(t *testing.T) {
 			assert.NotRegexp(t, `cnikit\.5000|cnikit_overlay`, h.do(t, "ip link")+h.do(t, "nft list tables"))
 		}
 	})
+
 	c.pods[1].reach(t, young.ips[0])
 	assert.NotContains(t, a.log()+b.log(), "delete it")
 	assert.Equal(t, "flannel's", a.do(t, "cat "+a.path("flannel/old")))
@@ -239,6 +247,7 @@ func TestFromFlannelWithHostGW(t *testing.T) {
 	subnet := filepath.Join(a.run, "flannel", "subnet.env")
 	require.NoError(t, os.Mkdir(filepath.Dir(subnet), 0o700))
 	require.NoError(t, os.WriteFile(subnet, nil, 0o600))
+
 	requireNoLoss(t, c.pods[0], c.pods[1], func() {
 		b.step(t, "beside", "set sysctl net.ipv4.conf.eth0.rp_filter=2")
 		b.do(t, "sysctl net.ipv4.conf.eth0.rp_filter=2")
@@ -249,8 +258,10 @@ func TestFromFlannelWithHostGW(t *testing.T) {
 		b.awaitCheck(t, "does not use UDP port 8472 at 192.0.2.2")
 		a.do(t, "sysctl net.ipv4.conf.eth0.rp_filter=2")
 		a.sendsBy(t, c.pods[1], "cnikit.5000")
+
 		a.step(t, "beside", nextBypass)
 		a.sendsBy(t, c.pods[1], "eth0")
+
 		a.stop(t)
 		assert.Contains(t, a.uninstall(t, exitOK, "-flannel=beside"), "removed interface cnikit.5000")
 		a.start(t, "-flannel=beside")
@@ -291,6 +302,7 @@ func TestFlannelIsRefused(t *testing.T) {
 		h.putFlannel(t, c.conflist)
 		h.do(t, c.command)
 		before := h.state(t)
+
 		h.start(t, "-flannel=beside", c.flag)
 		var exit *exec.ExitError
 		require.ErrorAs(t, h.agent.Wait(), &exit)

@@ -111,6 +111,7 @@ func TestASettingOfFlannelIsNamedBeforeAnyChange(t *testing.T) {
 			t.Parallel()
 			h := s.newHost(t)
 			before := h.state(t)
+
 			flag := "-flannel=" + []string{"beside", "bypass", "remove"}[i%3]
 			h.start(t, flag)
 			require.ErrorAs(t, h.agent.Wait(), new(*exec.ExitError))
@@ -151,12 +152,16 @@ func TestChecksumOffloadStaysOff(t *testing.T) {
 		on, err := conn.ChecksumOffload("cnikit.5000")
 		return err == nil && !on
 	}
+
 	h.startReady(t)
 	require.False(t, isOff())
+
 	h.restart(t, "-checksum-offload=false")
 	require.Eventually(t, isOff, patience, step, "on a present device")
+
 	h.do(t, "ip link del cnikit.5000")
 	require.Eventually(t, isOff, patience, step, "on a new device")
+
 	h.restart(t)
 	require.True(t, isOff(), "an operator may have turned it off")
 }
@@ -168,10 +173,12 @@ func TestACorrectedNodeEndsARefusal(t *testing.T) {
 	h.publish(t, member("a", "192.0.2.1", "10.244.7.0/24", "fd00:1::/64"))
 	h.start(t, "-flannel=beside")
 	require.Error(t, h.agent.Wait())
+
 	require.NoError(t, os.Remove(h.path("topology.json")))
 	logged := len(h.log())
 	h.start(t, "-flannel=beside")
 	h.logsAfter(t, logged, "topology refused")
+
 	h.publish(t, nodeA())
 	h.awaitConflist(t, "10.244.1.0/24", true)
 }
@@ -182,6 +189,7 @@ func TestCheckKeepsFlannelWhileItIsNeeded(t *testing.T) {
 	a, b := c.hosts[0], c.hosts[1]
 	a.putSubnetEnv(t, "FLANNEL_NETWORK=10.244.0.0/16\nFLANNEL_SUBNET=10.244.1.1/24\n")
 	a.step(t, "beside", "no subnet for the Pod CIDR fd00:1::/64")
+
 	a.kill(t)
 	a.start(t, "-flannel=bypass")
 	a.sendsBy(t, c.pods[1], "cnikit.5000")

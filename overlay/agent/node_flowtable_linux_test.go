@@ -41,6 +41,7 @@ func TestFlowtableIsOptional(t *testing.T) {
 	t.Parallel()
 	c := newCluster(t, 1).up(t, "-flowtable")
 	h := c.hosts[0]
+
 	supported := h.offloads(t, 1)
 	h.status(t, func(r report) bool { return finding("flowtable-unsupported", "").in(r.NoteFindings) != supported })
 	h.unwarned(t)
@@ -52,8 +53,10 @@ func TestFlowtableIsOptional(t *testing.T) {
 	if !supported {
 		return
 	}
+
 	old := regexp.MustCompile(`^6\.(\d|1[0-5])\.`).MatchString(h.do(t, "uname -r"))
 	require.Equal(t, old, strings.Contains(h.cli(t, exitOK, "check", "-host-root", h.dir), "boots without its firewall"))
+
 	h.restart(t, "-flowtable", "-flannel=beside")
 	h.shows(t, "nft list tables", flowtableName, 0)
 	h.restart(t, "-flowtable")
@@ -176,6 +179,7 @@ func TestFlowtableBesideOtherFeatures(t *testing.T) {
 	}
 	require.NoError(t, os.Rename(b.path("bin"), b.path("image")))
 	b.flags = append(b.flags, "-plugin=ptp", "-bin-dir", b.path("bin"), "-executables", b.path("image"))
+
 	c.up(t, "-flowtable", "-bandwidth")
 	client, server := c.pods[0], c.pods[1]
 
@@ -191,11 +195,13 @@ func TestFlowtableBesideOtherFeatures(t *testing.T) {
 		require.GreaterOrEqual(t, a.sentBy(t, port)-toPod, 10)
 		require.GreaterOrEqual(t, a.sentBy(t, "cnikit.5000")-toTunnel, 10)
 	})
+
 	t.Run("TCP to a host port is not offloaded", func(t *testing.T) {
 		web := b.addWebPod(t)
 		connect(t, server, web, "192.0.2.2:80").requireForwarded(t, b)
 		connect(t, client, web, "192.0.2.2:80").requireForwarded(t, b)
 	})
+
 	t.Run("bandwidth limits", func(t *testing.T) {
 		for i, h := range c.hosts {
 			for _, kind := range []string{"ingress", "both", "reference"} {
@@ -211,11 +217,13 @@ func TestFlowtableAndAllOtherTablesLoadFromASavedRuleset(t *testing.T) {
 	h := newWireGuardCluster(t).hosts[0]
 	h.put(t, "template", strings.Replace(templateWith(portmapPlugin),
 		`"isGateway"`, `"ipMasq": true, "macspoofchk": true, "isGateway"`, 1))
+
 	h.startOn(t, newShopAPI(t, h), "-network-policy", "-flowtable", "-backend=wireguard",
 		"-masquerade=false", "-conflist-template", h.path("template"))
 	h.status(t, policiesHold)
 	h.addAsKubelet(t, "db")
 	h.addWebPod(t)
+
 	tables := []string{
 		"inet cnikit_overlay_cnikit", "inet cnikit_wireguard_cnikit", "inet cnikit_hostports", "inet cnikit_masquerade",
 		"bridge cnikit_macs", "inet cnikit_policy_cnikit", "bridge cnikit_policy_cnikit", "bridge cnikit_sources_cnikit",
@@ -286,6 +294,7 @@ func requireLimits(t *testing.T, limited, other *pod) {
 			return isSettled(r) && omitted == map[string]float64{"both": 1, "reference": 2}[limited.name]
 		})
 	}
+
 	for _, way := range ways {
 		s.awaitOffload(t, other.host)
 		began := time.Now()
@@ -316,6 +325,7 @@ func TestFlowtableLeavesOutIsolatedPods(t *testing.T) {
 	h := newHost(t)
 	h.startOn(t, newShopAPI(t, h), h.pluginFlags(t, "-serve=notices", "-network-policy", "-plugin=ptp", "-flowtable")...)
 	h.status(t, policiesHold)
+
 	web, db := h.addAsKubelet(t, "web"), h.addAsKubelet(t, "db")
 	s := connect(t, web, db, db.endpoint())
 	require.True(t, h.offloads(t, 1))
@@ -338,6 +348,7 @@ func TestFlowtableDuringAChangeOfTheTunnel(t *testing.T) {
 			s.requireForwarded(t, h)
 		}
 	}
+
 	for _, h := range c.hosts {
 		h.restart(t, "-flowtable", "-backend=wireguard")
 	}

@@ -104,6 +104,7 @@ func TestOnlyPodsWithPoliciesNeedTheAgent(t *testing.T) {
 				require.NoError(t, os.Symlink(filepath.Join(imageDir(t), "cnikit-bridge"), r.path("bin", "cnikit-ptp")))
 				r.extra = []string{"-conflist-template", r.path("template")}
 			}
+
 			r.enforce()
 			r.status(t, policiesHold)
 			free, vpn, web, db := r.add("free/free"), r.add("vpn/vpn"), r.add("shop/web"), r.add("shop/db")
@@ -116,6 +117,7 @@ func TestOnlyPodsWithPoliciesNeedTheAgent(t *testing.T) {
 			reuser := r.add("free/reuser")
 			require.Equal(t, web.ips, reuser.ips)
 			reuser.requireCutOff(t, db.ips[1], "with the address of an allowed pod")
+
 			require.NoError(t, db.del(t))
 			second := r.add("free/second")
 			require.Equal(t, db.ips, second.ips)
@@ -125,6 +127,7 @@ func TestOnlyPodsWithPoliciesNeedTheAgent(t *testing.T) {
 			if !cnitest.Everything(t) {
 				return
 			}
+
 			r.requireWaits("shop/web", "protects the namespace shop")
 
 			r.api.Delete("networkpolicies", "shop/db")
@@ -133,6 +136,7 @@ func TestOnlyPodsWithPoliciesNeedTheAgent(t *testing.T) {
 			r.shows(t, "nft list set inet cnikit_policy_cnikit isolated_ingress_v4", second.ips[0].String(), 1)
 			vpn.requireCutOff(t, second.ips[0], "a pod that has started without the agent")
 			r.restricts(free, reuser, second)
+
 			r.stop(t)
 			require.NoError(t, errors.Join(free.del(t), vpn.del(t), reuser.del(t), second.del(t)))
 			r.uninstall(t, exitOK)
@@ -155,8 +159,10 @@ func TestPoliciesFailClosedWithoutTheAPIServer(t *testing.T) {
 	r.restricts(old)
 	r.awaitWarning(t, policiesForbidden(), false)
 	web, db := r.add("shop/web"), r.add("shop/db")
+
 	r.do(t, "nft flush ruleset")
 	r.restricts(old, web, db)
+
 	gate := remote.GatePath(r.path("leases", ".cnikit-agent", "cnikit", "agent.sock"))
 	require.NoError(t, os.WriteFile(gate, nil, 0o600))
 	fileShows(t, gate, "shop", 1)
@@ -168,6 +174,7 @@ func TestPoliciesFailClosedWithoutTheAPIServer(t *testing.T) {
 	old.requireCutOff(t, db.ips[0], "after the loss of the rules")
 	r.add("free/late").reach(t, web.ips[0])
 	r.requireWaits("shop/other", rbacFix)
+
 	r.api.permit()
 	web.reach(t, db.ips[1])
 
@@ -175,6 +182,7 @@ func TestPoliciesFailClosedWithoutTheAPIServer(t *testing.T) {
 	r.api.Delete("networkpolicies", "shop/db")
 	r.enforce()
 	r.shows(t, "nft list tables", "sources", 0)
+
 	r.stop(t)
 	r.run()
 	awaitNoFile(t, gate)

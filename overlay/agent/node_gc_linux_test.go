@@ -98,6 +98,7 @@ func TestGCByTheCacheOfPackageChain(t *testing.T) {
 	h := gcHost(t, "-gc-grace=0s")
 	h.addPod(t, "live")
 	h.putLease(t, "cnikit", "10.207.13.9", "lost\r\neth0")
+
 	cache := "-result-cache=" + h.path("cache")
 	h.put(t, "second/attachments/other", "")
 	assert.Contains(t, h.cli(t, exitFailed, "gc", cache+","+h.path("second")), "has several caches")
@@ -110,6 +111,7 @@ func TestGCByTheCacheOfPackageChain(t *testing.T) {
 	for _, ip := range gone.ips { // as at the start of an ADD
 		require.NoError(t, os.Remove(h.path("leases/cnikit", ip.String())))
 	}
+
 	socket := "-cri-socket=" + serveCRI(t)
 	assert.Contains(t, h.cli(t, exitOK, "gc", cache, socket, "-gc-grace=1h"), "gone/eth0: it is younger")
 	// other pods keep the directory young
@@ -130,6 +132,7 @@ func TestGCSparesUnmarkedPods(t *testing.T) {
 	p := h.libcniPod(t, "cnikit", "other")
 	port := regexp.MustCompile(`veth\w+`).FindString(h.do(t, "ip link show master cni0"))
 	require.NoError(t, h.ns.Command(t.Context(), cnitest.Tool(t, "ip"), "link", "set", port, "alias", "").Run())
+
 	assert.Regexp(t, "kept: other/.* has its interface", h.cli(t, exitFindings, "gc"))
 
 	require.NoError(t, os.RemoveAll(h.path("libcni")))
@@ -137,6 +140,7 @@ func TestGCSparesUnmarkedPods(t *testing.T) {
 	assert.Regexp(t, "kept: lost/.*the port "+port+".*\n.*kept: other/.* has its address.*\n.*GC is not sent",
 		h.cli(t, exitFailed, "gc", "-exclusive"))
 	require.NoError(t, os.Remove(h.path("leases/cnikit/10.207.13.8")))
+
 	h.put(t, "net.d/20.conf",
 		`{"cniVersion":"1.1.0","name":"lan","type":"macvlan","ipam":{"type":"host-local","dataDir":"`+h.path("leases")+`"}}`)
 	h.putLease(t, "lan", "10.207.15.9", "hidden")
@@ -159,8 +163,10 @@ func TestGCOfSeveralNetworksByTheResultCache(t *testing.T) {
 		"ipam":{"type":"cnikit-ipam","subnet":"10.207.14.0/24","dataDir":"`+h.path("leases")+`"}},{"type":"spy"}]}`)
 	require.NoError(t, os.WriteFile(h.path("bin/spy"), []byte(`#!/bin/sh
 cat >"$0.$CNI_COMMAND"; echo '{"cniVersion":"1.1.0","supportedVersions":["1.1.0"]}'`), 0o700))
+
 	assert.Contains(t, h.cli(t, exitFailed, "gc", "-exclusive"), "lacks the directory results")
 	h.libcniPod(t, "second", "live")
+
 	h.put(t, "libcni/results/second-torn-eth0", "{")
 	assert.Contains(t, h.cli(t, exitFailed, "gc"), "remove the file if its pod is gone")
 	require.NoError(t, os.Remove(h.path("libcni/results/second-torn-eth0")))
@@ -170,6 +176,7 @@ cat >"$0.$CNI_COMMAND"; echo '{"cniVersion":"1.1.0","supportedVersions":["1.1.0"
 		h.cli(t, exitOK, "gc"))
 	assert.NoFileExists(t, h.path("leases/second/10.207.14.9"))
 	assert.NoFileExists(t, h.path("bin/spy.GC"))
+
 	h.cli(t, exitOK, "gc", "-exclusive")
 	assert.Contains(t, h.do(t, "cat "+h.path("bin/spy.GC")), `[{"containerID":"live","ifname":"eth0"}]`)
 	assert.FileExists(t, h.path("leases/second/10.207.14.2"))
@@ -180,10 +187,12 @@ func TestTheAgentCollectsAndChecks(t *testing.T) {
 	long(t)
 	h := gcHost(t, "-gc-interval=1s", "-check-interval=1s")
 	p := h.libcniPod(t, "cnikit", "live")
+
 	h.putLease(t, "cnikit", "10.207.13.9", "lost\r\neth0")
 	h.do(t, "touch -d yesterday "+h.path("leases/cnikit/10.207.13.9"))
 	h.serves(t, "/metrics", `cnikit_gc_results_total{result="deleted"} 1`, `cnikit_check_results_total{result="broken"} 0`)
 	assert.Len(t, h.leases(t), 2)
+
 	p.inside().do(t, "ip -4 addr flush dev eth0")
 	h.warned(t, finding("pod-check-failed", "cnikit", "broken: live/eth0"))
 }

@@ -54,6 +54,7 @@ func TestRequiredHooksRunFirst(t *testing.T) {
 	h := newHost(t)
 	flags := h.guarded(t, extensiontest.BPFFS(t)+"/agent", "-extension-policy=Always")
 	overtaken := func(values ...string) cause { return finding("bpf-program-ahead", "eth0", values...) }
+
 	if !hasTCX(t) {
 		other := foreign(t, attach.Clsact{NetNS: h.ns.Path(), Interface: h.index(t, "eth0")})
 		h.start(t, flags...)
@@ -62,6 +63,7 @@ func TestRequiredHooksRunFirst(t *testing.T) {
 		h.awaitWarning(t, overtaken(), false)
 		return
 	}
+
 	first := attach.TCX{NetNS: h.ns.Path(), Interface: h.index(t, "eth0"), Before: "*"}
 	requireFirst := func() {
 		require.Eventually(t, func() bool {
@@ -69,11 +71,14 @@ func TestRequiredHooksRunFirst(t *testing.T) {
 			return err == nil && programs[0].Name == "from_device"
 		}, patience, step)
 	}
+
 	foreign(t, first)
 	h.start(t, flags...)
 	requireFirst()
+
 	foreign(t, first)
 	h.awaitWarning(t, overtaken(`"foreign"`, "attach it last"), true)
+
 	h.stop(t)
 	h.start(t, flags...)
 	requireFirst()
@@ -88,6 +93,7 @@ func TestHooksBesideBandwidth(t *testing.T) {
 		{"type": "cnikit-bridge", "ipam": {"type": "cnikit-ipam", "subnet": "10.244.1.0/24"}}, {"type": "bandwidth"}]}`)
 	require.NoError(t, os.Mkdir(h.path("bin"), 0o755))
 	require.NoError(t, os.Symlink(imageDir(t)+"/"+portmapType, h.path("bin", "bandwidth"))) // it is not called
+
 	h.start(t, h.guarded(t, extensiontest.BPFFS(t)+"/agent", "-conflist-template", h.path("template.json"))...)
 	h.hooked(t, extension.Attached, 1, "device")
 	h.awaitWarning(t, finding("bandwidth-plugin-conflict", ""), !hasTCX(t))
@@ -99,6 +105,7 @@ func TestAgentReportsItsOwnCgroup(t *testing.T) {
 	own, err := os.Open(emptyCgroup(t))
 	require.NoError(t, err)
 	defer own.Close()
+
 	agent := h.inMounts(t, "mount -t cgroup2 none "+mounted, append(
 		append([]string{"run", "-topology", h.path("topology.json")}, h.flags...),
 		h.guarded(t, extensiontest.BPFFS(t)+"/agent", "-extension-cgroup", mounted)...)...)
@@ -128,11 +135,14 @@ func TestRequiredExtensionWithoutHooks(t *testing.T) {
 			},
 		})
 	})
+
 	h.start(t, flags...)
 	h.awaitWarning(t, finding("extension-idle", "idle", "pod,device,xdp", "first pod"), true)
+
 	h.awaitPlugins(t)
 	h.addPod(t, "web")
 	h.awaitWarning(t, finding("extension-idle", "idle", "pod,device,xdp", "compare"), true)
+
 	extensiontest.Start(t, socket, new(extensiontest.Extension).Serve)
 	h.awaitWarning(t, finding("extension-idle", ""), false)
 }
@@ -144,6 +154,7 @@ func TestPodsFromBeforeTheExtensionsAreReported(t *testing.T) {
 	h.start(t, h.pluginFlags(t)...)
 	h.awaitPlugins(t)
 	old := h.addPod(t, "old")
+
 	h.stop(t)
 	h.start(t, flags...)
 	h.awaitConflist(t, "cnikit-notices", true)
@@ -151,6 +162,7 @@ func TestPodsFromBeforeTheExtensionsAreReported(t *testing.T) {
 	h.awaitPlugins(t)
 	h.addPod(t, "new")
 	h.awaitWarning(t, finding("pods-without-hooks", netif.HostName("old", "eth0"), "(1,"), true)
+
 	require.NoError(t, old.del(t))
 	h.awaitWarning(t, finding("pods-without-hooks", ""), false)
 }
@@ -176,11 +188,13 @@ func TestStatusListsHooks(t *testing.T) {
 	extensiontest.Start(t, h.path("x", "guard", extension.SocketName), (&extensiontest.Extension{
 		Version: "2 beta", Deny: true, Hooks: []extension.Hook{{Entrypoint: "to_pod", Kind: datapath.Pre, Name: "deny"}},
 	}).Serve)
+
 	h.start(t, flags...)
 	h.awaitPlugins(t)
 	plain, web := h.addPod(t, "plain"), h.newPod(t, "0123abcd").named("shop/web-0")
 	require.NoError(t, web.add(t))
 	web.requireCutOff(t, plain.ips[0], "the hook denies")
+
 	h.hooked(t, extension.Unused, 1, "device")
 	require.Regexp(t, strings.ReplaceAll(`
 EXTENSION POLICY VERSION PROCESS PLACES
@@ -202,11 +216,13 @@ func TestAdviceIsForOperators(t *testing.T) {
 	other := foreign(t, xdp)
 	programs, err := attach.Programs(xdp)
 	require.NoError(t, err)
+
 	h.start(t, h.guarded(t, extensiontest.BPFFS(t)+"/agent", "-extension-points=xdp")...)
 	program := fmt.Sprint("program ", programs[0].ID)
 	h.awaitWarning(t, finding("entrypoints-not-attached", "xdp", program, "-extension-points"), true)
 	require.Contains(t, h.log(), "detach the program")
 	require.NotContains(t, h.log(), "Takeover")
+
 	require.NoError(t, other.Close())
 	h.awaitWarning(t, finding("entrypoints-not-attached", ""), false)
 }
@@ -219,10 +235,12 @@ func TestLimitForMaps(t *testing.T) {
 		"-socket", h.path("x", "ports", extension.SocketName), "-pods=65536")
 	h.launch(t, example)
 	awaitFile(t, h.path("x", "ports", extension.SocketName))
+
 	h.start(t, append(flags, "-extension-map-mib=1")...)
 	h.awaitPlugins(t)
 	web := h.newPod(t, "web")
 	require.ErrorContains(t, web.add(t), "the limit is 1048576: make the maps smaller, or raise -extension-map-mib")
+
 	h.stop(t)
 	h.start(t, append(flags, "-extension-map-mib=8")...)
 	require.Eventually(t, func() bool { return web.add(t) == nil }, patience, 10*step)

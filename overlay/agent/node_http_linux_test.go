@@ -20,6 +20,7 @@ func TestTheAgentAnswers(t *testing.T) {
 	h.logs(t, "address already in use", 1)
 	h.awaitSocket(t)
 	assert.Regexp(t, "(?s)node a: not ready: .*another program has the port", h.cli(t, exitFindings, "status"))
+
 	require.NoError(t, busy.Close())
 	h.serves(t, "/healthz", "200 OK")
 	h.serves(t, "/readyz", "503 ", "topology.json")
@@ -39,6 +40,7 @@ a +192.0.2.1 +10.244.1.0/24,fd00:1::/64 +self +\w+s +-
 b +192.0.2.2 +10.244.2.0/24,fd00:2::/64 +tunnel +\w+s +-
 c +- +- +none +- +duplicate-address
 $`, h.cli(t, exitOK, "status"))
+
 	assert.Contains(t, h.cli(t, exitOK, "status", "-json"), `{"version":1,"node":"a"`)
 	brief := h.cli(t, exitOK, "status", "-json", "-brief") // for kubectl-cnikit
 	assert.Contains(t, brief, `"problems":[{`)
@@ -58,10 +60,12 @@ $`, h.cli(t, exitOK, "status"))
 		assert.True(t, json.Valid([]byte(line)), line)
 	}
 	assert.Regexp(t, `(?s)node a: unknown; last report: ready.*the agent does not answer`, h.cli(t, exitFailed, "status"))
+
 	h.publishText(t, "{")
 	h.start(t, "-cache-file=")
 	h.serves(t, "/readyz", "503 ", "has not reconciled the node yet")
 	h.cli(t, exitOK, "ready")
+
 	h.awaitSocket(t)
 	h.stop(t)
 	assert.NoFileExists(t, h.socket())
@@ -83,6 +87,7 @@ func TestProbeFindsAFirewallBetweenNodes(t *testing.T) {
 	c := newCluster(t, 3)
 	a, b := c.hosts[0], c.hosts[1]
 	c.up(t, "-probe-interval", "1s", "-probe-peers", "1")
+
 	for value, rule := range map[string]string{
 		"10.244.2.0": "iptables -I INPUT -p udp --dport 4789 -j DROP",
 		"fd00:2::":   "ip6tables -I INPUT -i cnikit.5000 -j DROP",
@@ -92,6 +97,7 @@ func TestProbeFindsAFirewallBetweenNodes(t *testing.T) {
 		assert.True(t, r.Ready)
 		assert.Contains(t, r.Problems[0].Message, "UDP port 4789 between 192.0.2.1 and 192.0.2.2")
 		a.serves(t, "/metrics", "cnikit_probe_unreachable_peers 1", `problems{kind="unreachable"} 1`)
+
 		b.do(t, strings.Replace(rule, "-I", "-D", 1))
 		a.status(t, func(r report) bool { return len(r.Problems) == 0 })
 	}

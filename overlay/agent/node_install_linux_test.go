@@ -36,6 +36,7 @@ func TestInstall(t *testing.T) {
 	assert.Contains(t, out, "install "+h.path("bin", "cnikit-ipam"))
 	assert.Contains(t, out, "; remove it, or let it be replaced (cnikit-agent install -replace does)\n")
 	assert.NoFileExists(t, h.path("bin", "cnikit-bridge"), "all or nothing")
+
 	h.install(t, exitOK, "-executables", image, "-replace")
 
 	out = h.install(t, exitFailed, "-executables", h.path("nowhere"))
@@ -48,6 +49,7 @@ func TestRunNeedsThePluginsThatItIsToKeep(t *testing.T) {
 	h := newHost(t)
 	image := imageDir(t)
 	require.NoError(t, os.Remove(filepath.Join(image, "cnikit-ipam")))
+
 	cmd := h.command(t, "run", "-node", "a", "-bin-dir", h.path("bin"), "-executables", image)
 	require.Error(t, cmd.Run())
 	assert.Contains(t, h.log(),
@@ -61,6 +63,7 @@ func TestPrivilegesAreNeeded(t *testing.T) {
 	setpriv := cnitest.Tool(t, "setpriv")
 	dir := filepath.Join(t.TempDir(), "closed")
 	require.NoError(t, os.Mkdir(dir, 0o500))
+
 	for want, args := range map[string][]string{
 		"run as root (CAP_NET_ADMIN; this process has 0x0000000000000000)": {"run", "-node", "a"},
 		"not permitted to configure the network: run as root ":             {"uninstall"},
@@ -82,10 +85,12 @@ func TestInstallWithAConflist(t *testing.T) {
 	h.install(t, exitOK, "-executables", imageDir(t), "-conf-dir", h.path("net.d"), "-data-dir", h.path("leases"),
 		"-pod-cidrs", "10.9.8.0/24,fd00:98::/64", "-mtu", "1400")
 	require.NoError(t, h.runtimeStatus(t))
+
 	one, other := h.addPod(t, "one"), h.addPod(t, "other")
 	for _, ip := range other.ips {
 		one.reach(t, ip)
 	}
+
 	require.NoError(t, one.del(t))
 	require.NoError(t, other.del(t))
 }
@@ -97,6 +102,7 @@ func TestTheConflistWaitsForThePlugins(t *testing.T) {
 	foreign := h.path("bin", "cnikit-bridge")
 	require.NoError(t, os.Mkdir(h.path("bin"), 0o755))
 	require.NoError(t, os.WriteFile(foreign, []byte("mine"), 0o755))
+
 	h.publish(t, nodeA())
 	h.start(t, h.pluginFlags(t, "-resync", "50ms")...)
 	h.notReadyFor(t, finding("target-failing", "executables", foreign, "cnikit-agent install -replace"))
@@ -112,6 +118,7 @@ func TestAgentRepairsThePlugins(t *testing.T) {
 	long(t)
 	h := newHost(t, nodeA())
 	h.startReady(t, h.pluginFlags(t)...)
+
 	require.NoError(t, os.Remove(h.path("bin", "cnikit-bridge")))
 	awaitFile(t, h.path("bin", "cnikit-bridge"))
 }
@@ -123,6 +130,7 @@ func TestAConflistIsOursByItsNetwork(t *testing.T) {
 	h := newHost(t)
 	require.NoError(t, os.Mkdir(h.path("net.d"), 0o755))
 	flags := []string{"-executables", imageDir(t), "-conf-dir", h.path("net.d"), "-pod-cidrs", "10.9.8.0/24"}
+
 	for foreign, want := range map[string]string{
 		`{"name":"theirs","plugins":[{"type":"p"}]}`: `: is the conflist of network "theirs", not of "cnikit"`,
 		"mine": ": is not a conflist: parse network configuration: decode JSON: line 1, column 1: invalid character",
@@ -134,8 +142,10 @@ func TestAConflistIsOursByItsNetwork(t *testing.T) {
 		assert.Equal(t, foreign, readText(t, h.conflist()))
 		assert.NoDirExists(t, h.path("bin"))
 	}
+
 	h.install(t, exitOK, append(flags, "-replace")...)
 	assert.Contains(t, readText(t, h.conflist()), "cnikit-bridge")
+
 	h.putConflist(t, `{"name":"cnikit","plugins":[{"type":"p"}]}`)
 	h.install(t, exitOK, flags...)
 	assert.Contains(t, readText(t, h.conflist()), "cnikit-bridge")

@@ -19,6 +19,7 @@ func TestAgentFollowsTheNodesOfAnAPIServer(t *testing.T) {
 
 	api.put(member("c", "192.0.2.3", "10.244.3.0/24", "fd00:3::/64"))
 	h.routes(t, []string{"10.244.2.0/24", "10.244.3.0/24", "fd00:3::/64"}, nil)
+
 	api.Delete("nodes", "b")
 	h.routes(t, []string{"10.244.3.0/24", "fd00:3::/64"}, []string{"10.244.2.0/24", "fd00:2::/64"})
 }
@@ -49,11 +50,13 @@ func TestAgentReportsAMissingAPIServer(t *testing.T) {
 	h := newHost(t)
 	api := newAPIServer(t, h, nodeA())
 	api.endpoint.Down()
+
 	h.startOn(t, api)
 	r := h.notReadyFor(t, apiServerDown())
 	assert.Contains(t, r.Reason, api.endpoint.Address)
 	assert.Equal(t, []string{r.Reason}, r.Source)
 	assert.NoFileExists(t, h.conflist())
+
 	api.endpoint.Up()
 	h.status(t, func(r report) bool { return r.Ready && len(r.Source) == 0 })
 	assert.FileExists(t, h.conflist())
@@ -67,10 +70,12 @@ func TestANodeThatIsDeletedKeepsItsDataPath(t *testing.T) {
 	h.startOn(t, api)
 	h.status(t, isSettled)
 	before := h.state(t)
+
 	api.Delete("nodes", "a")
 	h.notReadyFor(t, finding("node-problem", "a", `which are "b"`))
 	assert.FileExists(t, h.conflist())
 	assert.Empty(t, before.Diff(h.state(t)))
+
 	api.put(nodeA())
 	h.status(t, isSettled)
 	assert.Empty(t, before.Diff(h.state(t)))

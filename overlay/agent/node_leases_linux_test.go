@@ -26,10 +26,12 @@ func TestAnAgentFollowsTheNodesWhileTheLeasesAreLocked(t *testing.T) {
 	h.start(t)
 	h.status(t, isSettled)
 	h.stop(t)
+
 	h.lockLeases(t)
 	h.publish(t, nodeA(), nodeB())
 	h.start(t)
 	h.routes(t, nodeB().PodCIDRs, nil)
+
 	h.publish(t, nodeA())
 	h.routes(t, nil, nodeB().PodCIDRs)
 }

@@ -39,6 +39,7 @@ func TestAgentKeepsLoopbackUntilAnotherComes(t *testing.T) {
 
 	h.replaceExecutable(t, loopbackType, foreignScript, 0o644)
 	h.awaitWarning(t, finding("loopback-missing", loopbackType), true)
+
 	require.NoError(t, os.Chmod(path, 0o755))
 	h.awaitWarning(t, finding("loopback-missing", ""), false)
 	h.status(t, isSettled)
@@ -59,6 +60,7 @@ func TestUninstallLeavesLoopbackToAnotherNetwork(t *testing.T) {
 		if left != "" {
 			h.put(t, "net.d/10-flannel.conflist", "{}")
 		}
+
 		h.uninstall(t, exitOK)
 		require.Equal(t, left, h.do(t, "ls -A "+h.path("bin")))
 	}
@@ -72,6 +74,7 @@ func TestAnotherPluginIsNotInstalledAsLoopback(t *testing.T) {
 		require.NoError(t, os.WriteFile(filepath.Join(image, name),
 			[]byte(foreignScript+`echo '{"supportedVersions": ["1.0.0"]}'`), 0o755))
 	}
+
 	require.Contains(t, h.install(t, exitOK, "-executables", image), "lacks an executable plugin loopback")
 	require.NoFileExists(t, h.path("bin", loopbackType))
 }
@@ -83,6 +86,7 @@ func TestPluginsThatOtherMeansInstall(t *testing.T) {
 	mount := "mount --bind " + h.path("opt") +
 		" /opt; for d in /etc/containerd /etc/crio; do [ ! -d $d ] || mount -t tmpfs none $d; done"
 	require.NoError(t, os.Mkdir(h.path("opt"), 0o755))
+
 	h.publish(t, nodeA())
 	h.startInMounts(t, mount)
 	r := h.status(t, isSettled)
@@ -94,6 +98,7 @@ func TestPluginsThatOtherMeansInstall(t *testing.T) {
 	h.install(t, exitOK, "-executables", imageDir(t), "-bin-dir", bin)
 	h.startInMounts(t, mount)
 	fileShows(t, h.conflist(), portmapType, 1)
+
 	for name, warning := range map[string]cause{
 		portmapType: finding("host-ports-ignored", ""), loopbackType: finding("loopback-missing", ""),
 	} {

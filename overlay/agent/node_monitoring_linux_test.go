@@ -46,6 +46,7 @@ func TestRulesAndDashboard(t *testing.T) {
 	long(t)
 	promtool := cnitest.Tool(t, "promtool")
 	healthy, damaged := scrapeHealthyAndDamaged(t)
+
 	// This agent does not need eBPF. TestEntrypointsAreRepairedOrReported scrapes the value from one that has lost hooks.
 	damaged = strings.Replace(damaged, "attachments_broken 0", "attachments_broken 1", 1)
 	// TestWireGuardAgent scrapes these series.
@@ -60,12 +61,14 @@ cnikit_wireguard_oldest_handshake_age_seconds 1
 cnikit_policy_audited_packets_total{direction="ingress",pod_namespace="shop"} 1
 `
 	damaged += `cnikit_policy_audit_mode{pod_namespace="shop"} 1` + "\n"
+
 	rules, err := filepath.Abs(example + "deploy/monitoring/rules.yaml")
 	require.NoError(t, err)
 	quiet, firing := []promtoolKeys{{"expr": "ALERTS", "eval_time": "1h"}}, []promtoolKeys{}
 	for _, m := range regexp.MustCompile(`alert: (\w+)`).FindAllStringSubmatch(readText(t, rules), -1) {
 		firing = append(firing, hasResult(`ALERTS{alertstate="firing",alertname="`+m[1]+`"}`))
 	}
+
 	var dashboard struct {
 		Panels []struct{ Targets []struct{ Expr string } }
 	}
@@ -77,6 +80,7 @@ cnikit_policy_audited_packets_total{direction="ingress",pod_namespace="shop"} 1
 		}
 	}
 	require.Greater(t, min(len(quiet), len(firing)), 5)
+
 	tests, err := json.Marshal(promtoolKeys{"rule_files": []string{rules}, "tests": []promtoolKeys{
 		{"interval": "1m", "input_series": hourOf(healthy + "up 1\ncnikit_policy_listed 1\n"), "promql_expr_test": quiet},
 		{"interval": "1m", "input_series": hourOf(damaged + "up 0\ncnikit_policy_listed 0\n"), "promql_expr_test": firing},
@@ -93,12 +97,14 @@ func scrapeHealthyAndDamaged(t *testing.T) (healthy, damaged string) {
 	a, b := c.hosts[0], c.hosts[1]
 	a.stop(t)
 	a.start(t, "-probe-interval=1s", "-gc-interval=1h", "-check-interval=1h", "-result-cache", a.path("libcni"))
+
 	unsettled := regexp.MustCompile(`^$|"answered"\} 0|round_duration_seconds_count 0|state="failing".* [1-9]`)
 	for began := time.Now(); unsettled.MatchString(healthy); time.Sleep(10 * step) {
 		require.Less(t, time.Since(began), patience, healthy)
 		healthy = a.serves(t, "/metrics", "cnikit_agent_ready 1", "source_up 1",
 			"cnikit_agent_warnings 0", "unreachable_peers 0", `addresses{family="ipv4",state="free"} 252`)
 	}
+
 	b.do(t, "iptables -I INPUT -p udp -j DROP")
 	for i := 10; i < 250; i++ {
 		a.put(t, fmt.Sprint("leases/cnikit/10.244.1.", i), fmt.Sprint("pod", i))
@@ -108,6 +114,7 @@ func scrapeHealthyAndDamaged(t *testing.T) (healthy, damaged string) {
 	a.publish(t, append(c.nodes, member("c", "192.0.2.2", "10.244.3.0/24", "fd00:3::/64"))...)
 	a.serves(t, "/metrics", "unreachable_peers 1", `{kind="duplicate-address"} 1`, "cnikit_agent_warnings 1",
 		`addresses{family="ipv4",state="used"} 241`)
+
 	a.publishText(t, "{")
 	a.do(t, "ip link del eth0")
 	return healthy, a.serves(t, "/metrics", "cnikit_agent_ready 0", "source_up 0",

@@ -69,6 +69,7 @@ func TestANodeBehindNAT(t *testing.T) {
 	b.status(t, isHealthy)
 	requireMTU(t, 1450, c.pods...)
 	assert.Equal(t, "192.0.2.12", a.seenFrom(t, c.pods[1], "192.0.2.1"), "pods are masqueraded")
+
 	b.awaitSocket(t)
 	assert.Regexp(t, `\nb +172.16.0.2,public=192.0.2.12 .* self `, b.cli(t, exitOK, "status"))
 	assert.Contains(t, b.log(), "counts as behind NAT")
@@ -106,11 +107,13 @@ func TestTwoSitesWithOnePrivateRange(t *testing.T) {
 			b, _, d := east.add(t, 2, "east"), east.add(t, 3, "east"), west.add(t, 2, "west")
 			c.nodes[2] = apart(c.nodes[2])
 			outsider := joinHost(t, west.link, "outsider", "172.16.0.3/24")
+
 			c.up(t, "-direct="+direct)
 			for _, h := range c.hosts {
 				h.status(t, isHealthy)
 			}
 			requireMTU(t, 1350, c.pods[1:]...)
+
 			b.shows(t, "bridge fdb show dev cnikit.5000", "dst 172.16.0.3 ", 1) // IPv6 pods need the tunnel in any case
 			b.shows(t, "ip route", "10.244.3.0/24 via 172.16.0.3 dev eth0", map[string]int{"same-link": 1}[direct])
 			assert.Equal(t, "172.16.0.2", c.hosts[2].seenFrom(t, c.pods[1], "172.16.0.3"))
@@ -132,18 +135,22 @@ func TestKubernetesNodesBehindNAT(t *testing.T) {
 	c.nodes[0].Addresses, c.nodes[0].Private = []string{"192.0.2.1"}, []string{"192.0.2.1"} // its host has the ExternalIP
 	c.nodes[1], c.nodes[2].Addresses = apart(c.nodes[1]), []string{"172.16.0.3"}
 	api := newAPIServer(t, a, c.nodes...)
+
 	const types = "-address-types=ExternalIP"
 	a.startOn(t, api, types)
 	b.startOn(t, api.alsoOn(b), types)
 	a.status(t, func(r report) bool { return strings.Contains(fmt.Sprint(r.Problems), `"172.16.0.3": is private`) })
+
 	h.startOn(t, api.alsoOn(h), types, "-advertise", "-public-address=192.0.2.13")
 	for _, h := range c.hosts {
 		h.status(t, isHealthy)
 		c.pods = append(c.pods, h.runPod(t, "first"))
 	}
+
 	c.pods[0].reach(t, c.pods[1].ips[0])
 	c.pods[0].reach(t, c.pods[2].ips[1])
 	c.pods[1].requireCutOff(t, c.pods[2].ips[0], "the router does not translate between them")
+
 	requireNoLoss(t, c.pods[0], c.pods[1], func() {
 		for _, n := range c.nodes[1:] {
 			node := api.Get("nodes", n.Name)
@@ -165,6 +172,7 @@ func testReachesNAT(t *testing.T, other release) {
 	c.publish(t)
 	h.takeOver(t, other, "conflist")
 	c.up(t)
+
 	requireNoLoss(t, c.pods[0], c.pods[1], func() {
 		h.takeOver(t, thisRelease(t), "conflist")
 		stored := contentOf(h.path("leases", ".cnikit-topology-cnikit"))

@@ -44,6 +44,7 @@ func TestAnOlderStoredTopologyDoesNotChangeTheDataPath(t *testing.T) {
 				h.status(t, isSettled)
 				h.stop(t)
 			}
+
 			before := h.state(t)
 			require.NoError(t, os.Remove(h.path("topology.json")))
 			if tc.node != 0 {
@@ -56,6 +57,7 @@ func TestAnOlderStoredTopologyDoesNotChangeTheDataPath(t *testing.T) {
 			h.routes(t, []string{"fd01:1::/64"}, nil)
 			h.status(t, func(r report) bool { return r.Ready && len(r.Source) > 0 && r.Stale == (tc.node != 0) })
 			require.Empty(t, before.Diff(h.state(t)))
+
 			h.publish(t, nodes...)
 			h.status(t, func(r report) bool { return isSettled(r) && len(r.Source)+len(r.Warnings) == 0 })
 			require.Empty(t, before.Diff(h.state(t)))
@@ -75,12 +77,14 @@ func TestKillsDuringChurnLoseNoPacket(t *testing.T) {
 	api := newAPIServer(t, h, slices.Concat(c.nodes, nodes)...)
 	h.startOn(t, api)
 	c.up(t)
+
 	requireNoLoss(t, c.pods[0], c.pods[1], func() {
 		ctx, stop := context.WithCancel(t.Context())
 		var churning sync.WaitGroup
 		defer churning.Wait()
 		defer stop()
 		churning.Go(func() { api.churn(ctx, nodes) })
+
 		for i := range kills {
 			h.kill(t)
 			api.setSilent(i%3 == 1)
@@ -90,6 +94,7 @@ func TestKillsDuringChurnLoseNoPacket(t *testing.T) {
 			h.logsAfter(t, logged, awaited)
 			time.Sleep(rand.N(80 * time.Millisecond))
 		}
+
 		stop()
 		churning.Wait()
 		h.kill(t)
@@ -130,6 +135,7 @@ func (h *host) requirePeers(t *testing.T, nodes []overlay.Node) {
 			want = append(want, cidr+" via "+gateway, fmt.Sprintf("%s lladdr %v", gateway, mac))
 		}
 	}
+
 	for began := time.Now(); ; time.Sleep(10 * step) {
 		has := h.do(t, "bridge fdb show dev cnikit.5000") + h.do(t, "ip neigh show dev cnikit.5000 nud permanent") +
 			h.do(t, "ip route show table all proto 155")

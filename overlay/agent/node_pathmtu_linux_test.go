@@ -37,6 +37,7 @@ func TestCheckNamesTheSizeThatPasses(t *testing.T) {
 			if k.backend == "wireguard" {
 				c.publishKeys(t)
 			}
+
 			a := c.up(t, "-backend="+k.backend).hosts[0]
 			a.awaitSocket(t)
 			a.unwarned(t)
@@ -62,6 +63,7 @@ func TestCheckAdvisesOnlyAnMTUThatTheAgentAccepts(t *testing.T) {
 	c := newCluster(t, 2).up(t)
 	a := c.hosts[0]
 	a.awaitSocket(t)
+
 	c.hosts[1].do(t, "nft add table netdev wire; add chain netdev wire in "+
 		"{ type filter hook ingress device eth0 priority 0; }; add rule netdev wire in meta length > 1200 drop")
 	found := a.check(t, exitFindings).of("fail", "path MTU")

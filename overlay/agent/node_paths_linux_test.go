@@ -20,6 +20,7 @@ func TestNodeAddressesOnTheLoopback(t *testing.T) {
 				h.do(t, fmt.Sprintf("ip addr add 198.51.100.%d/32 dev lo", i+1))
 				h.do(t, fmt.Sprintf("ip route add 198.51.100.%d via 192.0.2.%[1]d mtu 1400", 2-i))
 			}
+
 			requireMTU(t, 1350, c.up(t, "-direct="+direct).pods...)
 			if direct == "always" {
 				c.hosts[0].warned(t, finding("not-direct", "198.51.100.1", "loopback"))
@@ -36,6 +37,7 @@ func TestRunningNodesLeaveIPv4OneAfterTheOther(t *testing.T) {
 	for _, h := range c.hosts {
 		h.sysAdmin = true // the MTU of the running pods drops
 	}
+
 	for i, h := range c.up(t).hosts {
 		c.nodes[i].Addresses = c.nodes[i].Addresses[1:]
 		c.publish(t)
@@ -45,6 +47,7 @@ func TestRunningNodesLeaveIPv4OneAfterTheOther(t *testing.T) {
 		h.do(t, "ip -4 addr flush dev eth0")
 		h.status(t, func(r report) bool { return r.Ready && r.MTU == 1430 })
 	}
+
 	for _, h := range c.hosts {
 		h.status(t, isHealthy)
 	}
@@ -61,6 +64,7 @@ func TestTheNodeAddressReachesPodsUnderAStrictFilter(t *testing.T) {
 	server := c.up(t).pods[1]
 	listener := listen(t, server.ns, "tcp4", ":8080")
 	defer listener.Close()
+
 	seenSource := func() string {
 		require.NoError(t, a.ns.Do(func() error {
 			dialer := net.Dialer{LocalAddr: &net.TCPAddr{IP: net.IPv4(192, 0, 2, 1)}, Timeout: patience}
@@ -75,6 +79,7 @@ func TestTheNodeAddressReachesPodsUnderAStrictFilter(t *testing.T) {
 		defer conn.Close()
 		return conn.RemoteAddr().(*net.TCPAddr).IP.String()
 	}
+
 	require.Equal(t, "192.0.2.1", seenSource(), "a connection that works keeps its source")
 	a.setRPFilter(t, "eth0", "1")
 	a.shows(t, "nft list ruleset", "rp_filter", 1)

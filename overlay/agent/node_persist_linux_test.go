@@ -50,12 +50,14 @@ func TestExtensionsOnAHostWithoutAUsableBPFFS(t *testing.T) {
 			h.startInMounts(t, c.cover+" "+dir, h.guarded(t, dir+"/agent", "-extension-policy", c.policy)...)
 			h.awaitWarning(t, finding(c.code, ""), true)
 			h.awaitPlugins(t)
+
 			web, brief := h.newPod(t, "web"), h.newPod(t, "brief")
 			if c.policy == "Always" {
 				require.Equal(t, cni.CodeTryAgain, cni.AsError(web.add(t)).Code)
 			} else {
 				require.NoError(t, errors.Join(web.add(t), web.check(t), brief.add(t), brief.del(t)))
 			}
+
 			h.inAgent(t, "umount "+dir)
 			h.hooked(t, extension.Attached, 1, "overlay", "device")
 			if c.policy == "Always" {
@@ -73,12 +75,15 @@ func TestExtensionsWithoutTheirCgroup(t *testing.T) {
 	root := extensiontest.BPFFS(t) + "/agent"
 	h, cgroup := newHost(t), emptyCgroup(t)
 	require.NoError(t, os.Remove(cgroup))
+
 	h.start(t, h.guarded(t, root, "-extension-cgroup", cgroup, "-extension-policy=Always")...)
 	h.awaitWarning(t, finding("entrypoints-not-attached", "socket", cgroup), true)
 	h.awaitPlugins(t)
 	h.addPod(t, "web")
+
 	require.NoError(t, os.Mkdir(cgroup, 0o755))
 	h.hooked(t, extension.Attached, 1, "socket")
+
 	for i, name := range []string{"connect4", "cil_sock4_connect"} {
 		extensiontest.Start(t, h.path("x", "guard", extension.SocketName), (&extensiontest.Extension{
 			Hooks: []extension.Hook{{Entrypoint: name, Kind: datapath.Pre, Name: name}},
@@ -92,10 +97,12 @@ func TestPodsStartWhileTheAgentCannotServe(t *testing.T) {
 	long(t)
 	h := newHost(t, nodeA())
 	h.put(t, "leases/.cnikit-agent", "")
+
 	h.start(t, h.pluginFlags(t, "-serve=ipam,notices")...)
 	h.awaitWarning(t, finding("part-failed", "-serve"), true)
 	fileShows(t, h.conflist(), "agent.sock", 0)
 	web := h.addPod(t, "web")
+
 	require.NoError(t, os.Remove(h.path("leases", ".cnikit-agent")))
 	h.awaitWarning(t, finding("part-failed", "-serve"), false)
 	fileShows(t, h.conflist(), "agent.sock", 1)
@@ -154,8 +161,10 @@ func TestPinsGoWithTheirFlag(t *testing.T) {
 			h.start(t, h.guarded(t, root)...)
 			h.hooked(t, extension.Attached, 1, "overlay", "device")
 			h.stop(t)
+
 			programs := pinnedPrograms(t, root)
 			require.NoError(t, errors.Join(os.Remove(link), os.Symlink("/host/bpf/cnikit", link))) // as with the component
+
 			remove(t, h, bpffs, link)
 			require.NoDirExists(t, root)
 			require.Eventually(t, func() bool {
@@ -177,11 +186,13 @@ func TestPinsOfAPodThatEndedWithoutAHost(t *testing.T) {
 	h.awaitPlugins(t)
 	web := h.addPod(t, "web")
 	h.addPod(t, "stays")
+
 	h.stop(t)
 	h.startInMounts(t, "mount -t tmpfs none "+filepath.Dir(root), flags...)
 	h.awaitWarning(t, finding("bpffs-missing", ""), true)
 	h.awaitPlugins(t)
 	require.NoError(t, web.del(t))
+
 	h.inAgent(t, "umount "+filepath.Dir(root))
 	require.Eventually(t, func() bool {
 		left, err := attach.List(root + "/attachments")
@@ -195,10 +206,12 @@ func TestUninstallAfterOptionsWereOnAndOff(t *testing.T) {
 	h := newHost(t)
 	h.do(t, "tc qdisc add dev eth0 clsact") // hooks need it before Linux 6.6, and leave it for other tools
 	before := h.state(t)
+
 	h.start(t, h.guarded(t, root, "-serve=ipam,notices", "-gc-interval=1s", "-check-interval=1s", "-probe-interval=1s",
 		"-extension-points=pod,overlay,device,xdp")...)
 	h.awaitPlugins(t)
 	queued, lost := h.addPod(t, "queued"), h.addPod(t, "lost")
+
 	h.kill(t)
 	require.NoError(t, errors.Join(queued.del(t), lost.ns.Remove()))
 	h.shows(t, "ip link show master cni0", "master cni0", 0)

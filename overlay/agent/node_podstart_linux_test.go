@@ -31,6 +31,7 @@ func newTracedHost(t *testing.T, options ...string) (h *host, trace string, addP
 	h.launch(t, h.node.Logged(t, cnitest.Tool(t, "strace"), slices.Concat(options, traced, h.flags, flags)...))
 	h.status(t, policiesHold)
 	h.awaitConflist(t, `"gate"`, true)
+
 	added := 0
 	addPod = func() {
 		added++
@@ -39,6 +40,7 @@ func newTracedHost(t *testing.T, options ...string) (h *host, trace string, addP
 		ips := h.addAsKubelet(t, name).ips
 		api.putJSON("Pod", shopPod(name, `"nodeName":"a"`, fmt.Sprintf(`"podIPs":[{"ip":%q},{"ip":%q}]`, ips[0], ips[1])))
 	}
+
 	for range 10 {
 		addPod()
 	}
@@ -88,6 +90,7 @@ func TestAPodStartCostsFewLinkDumps(t *testing.T) {
 	dumps := func() int { return len(linkDump.FindAllString(readText(t, trace), -1)) }
 	before := dumps()
 	require.NotZero(t, before, "an agent that starts dumps the links")
+
 	addPod()
 	time.Sleep(aftermath)
 	count := dumps() - before

@@ -21,8 +21,10 @@ func TestPoliciesHoldFromTheFirstPacketAndThroughRestarts(t *testing.T) {
 	start := func(flags ...string) {
 		h.startOn(t, api, h.pluginFlags(t, append(flags, "-serve=notices")...)...)
 	}
+
 	start("-network-policy")
 	h.status(t, policiesHold)
+
 	other, web, db := h.addAsKubelet(t, "other"), h.addAsKubelet(t, "web"), h.addAsKubelet(t, "db")
 	other.requireCutOff(t, db.ips[0], "directly after the ADD")
 	web.reach(t, db.ips[1])
@@ -36,6 +38,7 @@ func TestPoliciesHoldFromTheFirstPacketAndThroughRestarts(t *testing.T) {
 	ctx, cancel := context.WithCancel(t.Context())
 	defer cancel()
 	go flow.Run(ctx)
+
 	const list = "nft --handle --stateless list table inet cnikit_policy_cnikit"
 	before := h.do(t, list)
 	unchanged := func(when string) {
@@ -44,6 +47,7 @@ func TestPoliciesHoldFromTheFirstPacketAndThroughRestarts(t *testing.T) {
 		require.Eventually(t, func() bool { return flow.Report().Back > back }, patience, step, when)
 		require.Equal(t, before, h.do(t, list), when)
 	}
+
 	h.kill(t)
 	unchanged("without an agent")
 
@@ -52,6 +56,7 @@ func TestPoliciesHoldFromTheFirstPacketAndThroughRestarts(t *testing.T) {
 	h.awaitWarning(t, policiesForbidden(), true)
 	require.ErrorContains(t, h.newPod(t, "late").add(t), rbacFix)
 	unchanged("without RBAC permissions")
+
 	api.permit()
 	h.status(t, func(r report) bool { return policiesHold(r) && !policiesForbidden().in(r.warnings()) })
 	unchanged("after the takeover")
@@ -76,6 +81,7 @@ func TestPoliciesOfALargeClusterAndUninstall(t *testing.T) {
 	const pods = 5000
 	h := newHost(t)
 	api := newAPIServer(t, h, nodeA())
+
 	for i := range pods {
 		meta := fmt.Sprintf(`"metadata":{"namespace":"n%d","name":"p%d","uid":"%036[2]d","labels":{"app":"a%d"},"annotations":{"bulk":"%04000d"}}`,
 			i/100, i, i/5, 0)
@@ -89,6 +95,7 @@ func TestPoliciesOfALargeClusterAndUninstall(t *testing.T) {
 					meta, i/5))
 		}
 	}
+
 	for _, on := range []bool{false, true} {
 		h.startOn(t, api, fmt.Sprint("-network-policy=", on))
 		h.status(t, func(r report) bool { return r.Ready && policiesHold(r) == on })
@@ -99,6 +106,7 @@ func TestPoliciesOfALargeClusterAndUninstall(t *testing.T) {
 		t.Logf("%d pods, policies %v: %s, CPU %v",
 			pods, on, regexp.MustCompile(`(VmHWM|RssAnon).*`).FindAll(status, -1), cpu.Round(time.Millisecond))
 	}
+
 	require.Contains(t, h.do(t, "nft list table inet cnikit_policy_cnikit"), fmt.Sprintf("fd01::%x", pods-1))
 	h.uninstall(t, exitOK)
 	require.Empty(t, h.do(t, "nft list tables"))
@@ -111,6 +119,7 @@ func TestAMissingFirstListIsAMetric(t *testing.T) {
 	api.forbidPolicies()
 	h.startOn(t, api, "-network-policy")
 	h.serves(t, "/metrics", "cnikit_policy_listed 0")
+
 	api.permit()
 	h.serves(t, "/metrics", "cnikit_policy_listed 1")
 }

@@ -49,6 +49,7 @@ func testTakeOverOfHooks(t *testing.T, old release) {
 		h.status(t, policiesHold)
 		h.shows(t, listPolicyTable, " hook ", hooks)
 	}
+
 	start(old, 4)
 	other := h.addAsKubelet(t, "other")
 	start(this, 0)
@@ -62,6 +63,7 @@ func testTakeOverOfHooks(t *testing.T, old release) {
 	}
 	before := handles()
 	require.Len(t, before, 3)
+
 	start(old, 4)
 	other.requireCutOff(t, db.ips[0], "after the rollback")
 	start(this, 2)

@@ -19,6 +19,7 @@ func TestALaterListOfPodsIsReportedAndDoesNotDelayNewPods(t *testing.T) {
 	api.forbid(func(r fakeapi.Request) bool {
 		return r.Resource == "pods" && !strings.Contains(r.Query.Get("fieldSelector"), "spec.nodeName=a")
 	})
+
 	h.startOn(t, api, h.pluginFlags(t, "-network-policy", "-serve=notices")...)
 	h.status(t, policiesHold)
 	h.serves(t, "/metrics", "cnikit_policy_listed 1")
@@ -28,6 +29,7 @@ func TestALaterListOfPodsIsReportedAndDoesNotDelayNewPods(t *testing.T) {
 	forbidden := finding("policy-source-error", "", "pods of other nodes: list pods")
 	h.awaitWarning(t, forbidden, true)
 	h.serves(t, "/metrics", "cnikit_policy_listed 0")
+
 	db := h.addAsKubelet(t, "db")
 	const list = "nft list table inet cnikit_policy_cnikit"
 	require.Contains(t, h.do(t, list), db.ips[0].String())

@@ -25,11 +25,13 @@ func TestCommandsDoNotPrintForeignTextRaw(t *testing.T) {
 		assert.False(t, strings.ContainsFunc(out, func(r rune) bool { return r != '\n' && !unicode.IsGraphic(r) }),
 			"%s: %q", command, out)
 	}
+
 	quoted, err := json.Marshal(hostile)
 	require.NoError(t, err)
 	h.publish(t, nodeA(), member(hostile, "192.0.2.2", "10.244.2.0/24", "fd00:2::/64"),
 		member(hostile+"2", hostile, "10.244.3.0/24", "fd00:3::/64"))
 	h.put(t, "net.d/00"+hostile+".conf", "{}")
+
 	h.start(t)
 	h.status(t, func(r report) bool { return r.Ready && len(r.Warnings) > 0 })
 	h.awaitSocket(t)
@@ -42,6 +44,7 @@ func TestCommandsDoNotPrintForeignTextRaw(t *testing.T) {
 	plain(exitFindings, "plan", flags...)
 	plain(exitFindings, "check", append(flags, "-host-root", h.path(hostile))...)
 	plain(exitFailed, "gc", append(flags, "-gc-networks", hostile)...)
+
 	(&host{dir: h.run}).put(t, "status/a.json", fmt.Sprintf(`{"node": %s, "reason": %[1]s}`, quoted))
 	plain(exitFailed, "ready")
 	plain(exitFailed, "status")

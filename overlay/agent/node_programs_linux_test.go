@@ -32,8 +32,10 @@ func newFirewall(t *testing.T, flags ...string) *firewall {
 	f.runAgent(t, flags...)
 	f.serves(t, "/readyz/strict", "200 OK")
 	f.awaitPlugins(t)
+
 	f.web, f.allowed, f.denied = f.addPod(t, "web"), f.addPod(t, "allowed"), f.addPod(t, "denied")
 	f.denied.reach(t, f.web.ips[0])
+
 	f.counter = fmt.Sprint("/denied/", f.index(t, netif.HostName("denied", "eth0")))
 	f.serves(t, f.counter+"?add", "error=<nil>")
 	f.requireFiltering(t)
@@ -78,6 +80,7 @@ func TestOwnProgramsAreUpgradedWithoutAGap(t *testing.T) {
 	defer stop()
 	leaked := make(chan cnitest.FlowReport, 1)
 	go func() { leaked <- flow.Run(ctx) }()
+
 	requireNoLoss(t, f.allowed, f.web, func() { f.replaceAgent(t, "-extensions=", "-release=second") })
 	f.requireFiltering(t)
 	f.serves(t, f.counter, "first=true second=true")
@@ -102,6 +105,7 @@ func TestOwnProgramsAreUpgradedWithoutAGap(t *testing.T) {
 func TestOwnProgramsThatDoNotLoadStopTheRollout(t *testing.T) {
 	long(t)
 	f := newFirewall(t)
+
 	for release, text := range map[string]string{"unsafe": "invalid mem access", "incompatible": "give it a new name"} {
 		f.kill(t)
 		f.runAgent(t, "-release="+release)
@@ -111,6 +115,7 @@ func TestOwnProgramsThatDoNotLoadStopTheRollout(t *testing.T) {
 		f.awaitPlugins(t)
 		require.Equal(t, cni.CodeTryAgain, cni.AsError(f.newPod(t, release).add(t)).Code)
 	}
+
 	f.replaceAgent(t)
 	f.serves(t, f.counter, "first=true")
 	f.requireFiltering(t)
@@ -122,12 +127,14 @@ func TestOwnProgramsFilterAtTheTunnelAndByXDP(t *testing.T) {
 	a.publish(t, nodeA(), nodeB())
 	b.publish(t, nodeA(), nodeB())
 	f := &firewall{host: a, root: extensiontest.BPFFS(t) + "/agent"}
+
 	f.runAgent(t, "-extensions=", "-release=underlay")
 	b.startReady(t, b.pluginFlags(t)...)
 	b.awaitPlugins(t)
 	f.serves(t, "/readyz/strict", "200 OK")
 	f.awaitPlugins(t)
 	web, client := f.addPod(t, "web"), b.addPod(t, "client")
+
 	for _, link := range []string{"cnikit.5000", "eth0"} {
 		client.await(t, web.ips[0])
 		counter := fmt.Sprint("/denied/", f.index(t, link))
@@ -146,6 +153,7 @@ func TestExtensionsHookOwnPrograms(t *testing.T) {
 		{Entrypoint: "from_pod", Kind: datapath.Pre}, {Entrypoint: "from_pod", Kind: datapath.Post},
 	}}
 	stop := extensiontest.Start(t, socket, meter.Serve)
+
 	f.hooked(t, extension.Attached, 2, pods...)
 	runs := meter.Runs()
 	f.requireFiltering(t)

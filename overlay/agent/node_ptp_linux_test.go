@@ -45,8 +45,10 @@ func TestANodeKeepsItsPlugin(t *testing.T) {
 	old.start(t)
 	old.status(t, isSettled)
 	earlier := old.runPod(t, "earlier")
+
 	old.restart(t, "-plugin=ptp", "-keep-plugin")
 	c.up(t, "-plugin=ptp", "-keep-plugin")
+
 	require.Contains(t, readText(t, old.conflist()), "cnikit-bridge")
 	require.Contains(t, readText(t, fresh.conflist()), "cnikit-ptp")
 	c.pods[0].reach(t, earlier.ips[0])
@@ -59,6 +61,7 @@ func TestRunningPodsDecideThePlugin(t *testing.T) {
 	for running, flags := range map[string][]string{"ptp": {"-plugin=auto"}, "bridge": {"-plugin=ptp", "-keep-plugin"}} {
 		c := newCluster(t, 1).up(t, "-plugin="+running)
 		h := c.hosts[0]
+
 		h.stop(t)
 		h.do(t, "rm "+h.conflist()+" "+h.statusFile())
 		h.start(t, flags...)

@@ -30,6 +30,7 @@ func TestRecipesOfTheDeployment(t *testing.T) {
 		member("a", "192.0.2.1", "10.244.1.0/24", "fd00:244:0:1::/64"),
 		member("b", "192.0.2.2", "10.244.2.0/24", "fd00:244:0:2::/64"),
 	}
+
 	hosts := []*host{a, b}
 	var pods []*pod
 	for _, h := range hosts {
@@ -39,9 +40,11 @@ func TestRecipesOfTheDeployment(t *testing.T) {
 		h.startReady(t, h.pluginFlags(t)...)
 		pods = append(pods, h.addPod(t, "pod"))
 	}
+
 	four, six := pods[1].ips[0], pods[1].ips[1]
 	pods[0].requireCutOff(t, four, "nothing is forwarded")
 	pods[0].requireCutOff(t, six, "nothing is forwarded")
+
 	for _, h := range hosts {
 		h.recipe(t)
 	}

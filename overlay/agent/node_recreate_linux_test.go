@@ -89,6 +89,7 @@ func TestNodeIsRecreatedWithOtherPodCIDRs(t *testing.T) {
 			assert.Contains(t, stranded, "old ("+old.ips[0].String())
 			assert.Contains(t, stranded, "kept ("+kept.ips[0].String())
 			assert.NotContains(t, stranded, "young")
+
 			for range 2 {
 				require.NoError(t, old.del(t))
 				require.NoError(t, kept.del(t))
@@ -115,6 +116,7 @@ func TestNoPodStartsFromAFormerPodCIDR(t *testing.T) {
 	h.flags = append(h.flags, "-bin-dir", h.path("bin"), "-executables", imageDir(t))
 	h.startOn(t, api)
 	h.status(t, isSettled)
+
 	h.stop(t)
 	h.do(t, "rm "+h.statusFile())
 	h.do(t, "ip link del cnikit.5000")
@@ -128,6 +130,7 @@ func TestNoPodStartsFromAFormerPodCIDR(t *testing.T) {
 	h.do(t, "iptables -A INPUT -p tcp -j REJECT")
 	h.startOn(t, api)
 	h.status(t, func(r report) bool { return len(r.Source) > 0 })
+
 	h.do(t, "iptables -F INPUT")
 	require.False(t, h.status(t, isReady).Stale)
 	require.NoError(t, early.add(t))
@@ -151,11 +154,13 @@ func TestForeignAddressesOfTheBridgeStay(t *testing.T) {
 			t.Parallel()
 			h := newHost(t, nodeA())
 			h.startReady(t)
+
 			h.do(t, "ip link add cni0 type bridge")
 			h.do(t, "ip link set cni0 alias "+c.alias)
 			for _, address := range []string{"10.244.1.1/24", "fd00:1::1/64", "fd00:77::53/128"} {
 				h.do(t, "ip addr replace "+address+" dev cni0") // the agent may already have removed it
 			}
+
 			h.publish(t, recreated())
 			h.status(t, func(r report) bool { return r.Ready && strings.Contains(fmt.Sprint(r.PodCIDRs), "10.244.7.0/24") })
 			state := h.state(t).String()

@@ -28,6 +28,7 @@ func TestServesAddressesAndNotices(t *testing.T) {
 		}
 		return links
 	}
+
 	early, lost, served := h.newPod(t, "early"), h.newPod(t, "lost"), h.newPod(t, "served")
 	start("")
 	require.NoError(t, early.add(t))

@@ -37,6 +37,7 @@ func TestARolloutWaitsForTheSources(t *testing.T) {
 	api.forbidPolicies()
 	h.startOn(t, api, "-network-policy")
 	h.stopsRollout(t, finding("rollout-blocked", "", "NetworkPolicies"))
+
 	api.permit()
 	h.serves(t, strictProbe, "200 OK")
 
@@ -67,8 +68,10 @@ func TestARolloutStopsWithoutThePermissionToWatch(t *testing.T) {
 		}
 		return refused
 	})
+
 	h.startOn(t, api, "-network-policy")
 	h.serves(t, "/metrics", "cnikit_policy_listed 1")
+
 	close(listed)
 	h.serves(t, strictProbe, "503 ", "watch ")
 }
@@ -79,6 +82,7 @@ func TestARolloutStopsIfNewPodsCannotStart(t *testing.T) {
 	h.publish(t, nodeA())
 	h.flags = append(h.flags, "-bin-dir", h.path("bin"), "-executables", imageDir(t), "-conflist-template", h.path("t"))
 	h.start(t)
+
 	needsAbsent := strings.Replace(install.BridgeTemplate, "{{json .BridgeType}}", `"absent"`, 1)
 	for template, c := range map[string]cause{
 		needsAbsent: finding("plugin-missing", "", "absent"),
@@ -96,6 +100,7 @@ func TestARolloutStopsIfNewPodsCannotStart(t *testing.T) {
 func TestAnAgentThatCannotFindItsNodeIsDegraded(t *testing.T) {
 	t.Parallel()
 	h := newCluster(t, 1).up(t).hosts[0]
+
 	h.stop(t)
 	h.start(t, "-node=typo")
 	h.serves(t, strictProbe, "503 ", `"typo"`)
@@ -109,8 +114,10 @@ func TestARolloutStopsAtASkippedTunnelStep(t *testing.T) {
 	c.publishKeys(t)
 	c.up(t, "-also-receive=wireguard")
 	a, b := c.hosts[0], c.hosts[1]
+
 	a.restart(t, "-backend=wireguard") // without the status file
 	a.stopsRollout(t, finding("tunnel-step-skipped", "-backend=wireguard", "skips a step"))
+
 	a.replace(t, "-backend=wireguard")
 	a.do(t, "iptables -A OUTPUT -d 10.244.2.0 -p tcp --dport 9")
 	require.Eventually(t, func() bool { // an attempt sends at most two SYNs, so one has failed by then
@@ -120,6 +127,7 @@ func TestARolloutStopsAtASkippedTunnelStep(t *testing.T) {
 
 	a.replace(t, "-also-receive=wireguard") // a rollback
 	a.serves(t, strictProbe, "200 OK")
+
 	a.replace(t, "-backend=wireguard", "-interrupt-traffic")
 	a.serves(t, strictProbe, "200 OK")
 

@@ -28,6 +28,7 @@ func TestHostPortsReturnAfterAReloadOfTheFirewall(t *testing.T) {
 	long(t)
 	h := newHost(t)
 	p, _ := serveHostPort(t, h)
+
 	h.do(t, "nft flush ruleset")
 	h.awaitHostPort(t)
 	require.NoError(t, p.check(t))
@@ -44,6 +45,7 @@ func TestASavedRulesetLosesThePortsOfDeletedPods(t *testing.T) {
 	long(t)
 	h := newHost(t)
 	p, _ := serveHostPort(t, h)
+
 	saved := h.do(t, "nft list ruleset")
 	require.Contains(t, saved, "8080")
 	h.put(t, "saved.nft", "flush ruleset\n"+saved)
@@ -58,6 +60,7 @@ func TestUninstallRemovesThePortsOfADeadPod(t *testing.T) {
 	h := newHost(t)
 	before := h.state(t)
 	p, server := serveHostPort(t, h)
+
 	h.stop(t)
 	require.NoError(t, server.Close())
 	require.NoError(t, p.ns.Remove())

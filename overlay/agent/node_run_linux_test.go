@@ -38,6 +38,7 @@ func TestAgentStopsCleanlyAndLeavesItsState(t *testing.T) {
 	h := newHost(t, nodeA(), nodeB())
 	before := h.state(t)
 	h.startReady(t)
+
 	h.stop(t)
 	assert.NotEmpty(t, before.Diff(h.state(t)))
 	assert.FileExists(t, h.conflist())
@@ -52,11 +53,13 @@ func TestTruncatedTopologyChangesNothing(t *testing.T) {
 	monitor, err := h.ns.Monitor()
 	require.NoError(t, err)
 	defer monitor.Close()
+
 	require.NoError(t, os.WriteFile(h.path("topology.json"), []byte(`{"version":1,"nodes":[{"name":"a"`), 0o644))
 	h.logsAfter(t, 0, "topology cannot be used")
 	changes, err := monitor.Changes()
 	require.NoError(t, err)
 	assert.Empty(t, changes)
+
 	h.publish(t, nodeA())
 	require.Eventually(t, func() bool { return len(before.Diff(h.state(t))) > 0 }, patience, 10*time.Millisecond,
 		"the agent goes on with the next good file")
@@ -72,6 +75,7 @@ func TestBadNodesAreNamed(t *testing.T) {
 		member("malformed", "192.0.2.7", "10.244.7.0/33", "fd00:7::/64"),
 		overlay.Node{Name: "addressless", UID: "uid-h", PodCIDRs: []string{"10.244.8.0/24"}},
 	)
+
 	h.start(t)
 	r := h.status(t, isReady)
 	named := map[string]string{}
@@ -93,6 +97,7 @@ func TestAPodCIDRCannotTakeOverARouteOfTheHost(t *testing.T) {
 	h.do(t,
 		"ip link add docker0 type bridge", "ip addr add 172.17.0.1/16 dev docker0", "ip link set docker0 up",
 	)
+
 	h.publish(t, nodeA(), nodeB(), member("c", "192.0.2.3", "172.17.3.0/24", "fd00:3::/64"))
 	h.start(t, "-resync", "200ms")
 	r := h.status(t, isReady)
@@ -126,8 +131,10 @@ func TestOneAgentOfANetworkRunsOnAHost(t *testing.T) {
 		"(pid %d): end it first\n", pid), out)
 	assert.FileExists(t, h.conflist())
 	assert.Empty(t, before.Diff(h.state(t)))
+
 	h.uninstall(t, exitOK, "-network", "other", "-vni", "7", "-conflist", "other.conflist",
 		"-bridge", "br7", "-status-file=")
+
 	h.stop(t)
 	assert.Empty(t, h.locks(t))
 }
@@ -140,10 +147,12 @@ func TestANewAgentWaitsForTheOldOneToEnd(t *testing.T) {
 			t.Parallel()
 			h := newHost(t, nodeA())
 			h.startReady(t)
+
 			old := h.agent
 			h.startWithLongTimeouts(t)
 			young := h.agent
 			h.logs(t, "waits until the other agent ends", 1)
+
 			h.agent = old
 			end(h, t)
 			h.logs(t, "ready: pods can be attached", 2)
@@ -154,6 +163,7 @@ func TestANewAgentWaitsForTheOldOneToEnd(t *testing.T) {
 			h.logs(t, "waits until the other agent ends", 2)
 			h.agent = third
 			h.stop(t) // while the new agent waits
+
 			h.agent = young
 			h.stop(t)
 			h.uninstall(t, exitOK)
@@ -186,6 +196,7 @@ func TestAgentWorksWithoutInotify(t *testing.T) {
 	granted := func(instances string) {
 		require.NoError(t, os.WriteFile("/proc/sys/user/max_inotify_instances", []byte(instances), 0))
 	}
+
 	granted("0")
 	h := newHost(t, nodeA())
 	h.startReady(t, h.pluginFlags(t)...)
@@ -197,6 +208,7 @@ func TestAgentWorksWithoutInotify(t *testing.T) {
 		awaitFile(t, h.conflist())
 	}
 	repaired()
+
 	h.publish(t, nodeA(), nodeB())
 	h.routes(t, []string{"10.244.2.0/24"}, nil)
 	assert.Equal(t, 1, strings.Count(h.log(), "the system grants no watch"), "once")
@@ -206,6 +218,7 @@ func TestAgentWorksWithoutInotify(t *testing.T) {
 	repaired()
 	h.publish(t, nodeA())
 	h.routes(t, nil, []string{"10.244.2.0/24"})
+
 	h.replaceExecutable(t, "cnikit-ipam", "", 0o755)
 	awaitText(t, step, contentOf(h.path("bin", "cnikit-ipam")), func(s string) bool { return s != "" })
 	h.stop(t)
@@ -262,6 +275,7 @@ func TestWorkingStateStays(t *testing.T) {
 			if c.restart {
 				a.start(t, a.pluginFlags(t, "-resync", "50ms")...)
 			}
+
 			r := a.status(t, func(r report) bool { // a slow start first reports the stored topology as stale
 				return c.want == "" || len(r.Problems) > 0 && strings.Contains(r.Problems[0].Message, c.want)
 			})

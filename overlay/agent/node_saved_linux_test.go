@@ -48,6 +48,7 @@ func TestTheStateOfTheFirstReleaseIsTakenOver(t *testing.T) {
 	if !cnitest.OwnMounts(t) {
 		return
 	}
+
 	this := thisRelease(t)
 	h := restoreHost(t)
 	h.requireIntact(t)
@@ -55,6 +56,7 @@ func TestTheStateOfTheFirstReleaseIsTakenOver(t *testing.T) {
 	for _, path := range []string{defaultStatus, h.conflist(), h.path("bin", ".cnikit-agent.cnikit-installed")} {
 		saved[path] = readJSON(t, path)
 	}
+
 	h.takeOver(t, this, "conflist")
 	fileShows(t, defaultStatus, `"device"`, 1)
 	h.runner.Path = []string{h.path("bin")}
@@ -62,6 +64,7 @@ func TestTheStateOfTheFirstReleaseIsTakenOver(t *testing.T) {
 	for path, old := range saved {
 		requireKeys(t, path, old, readJSON(t, path))
 	}
+
 	h.routes(t, []string{"10.244.2.0/24", "10.244.3.0/24"}, nil)
 	h.do(t, `sed -i s/244\.3\./244.4./ `+h.path("topology.json"))
 	h.routes(t, []string{"10.244.2.0/24", "10.244.4.0/24"}, []string{"10.244.3.0/24"})
@@ -92,6 +95,7 @@ func (h savedHost) requireIntact(t *testing.T) {
 		require.NoError(t, err)
 		require.NoError(t, h.runner.Check(t.Context(), list, c.Attachment))
 	}
+
 	require.Equal(t, h.do(t, "cat "+h.path("expected-cached")), text.String())
 	h.requireLeases(t, ".")
 	require.NoError(t, h.runner.Status(t.Context(), h.list(t)))
@@ -117,17 +121,21 @@ func (h savedHost) deletePods(t *testing.T) {
 	del := func(id, ifName string) {
 		require.NoError(t, h.runner.Del(ctx, list, chain.Attachment{ContainerID: id, IfName: ifName}))
 	}
+
 	_, err := h.runner.Add(ctx, list, h.newPod(t, "new").attachment())
 	require.NoError(t, err)
 	del("new", "eth0")
 	h.requireLeases(t, ".")
+
 	del("pod-1", "eth0")
 	h.do(t, "ip netns del ns2")
 	del("pod-2", "eth0")
+
 	require.NoError(t, h.runner.GC(ctx, list,
 		[]cni.Attachment{{ContainerID: "pod-4", IfName: "net1@x+y"}, {ContainerID: "owner-01", IfName: "eth0"}}))
 	h.requireLeases(t, "(pod-4|owner-01)/")
 	h.shows(t, "ip link", "alias cnikit:cnikit:", 1)
+
 	del("pod-4", "net1@x+y")
 	h.requireLeases(t, "owner-01/")
 }

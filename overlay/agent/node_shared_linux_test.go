@@ -59,6 +59,7 @@ func TestAnAppendedPluginStays(t *testing.T) {
 	h.appendPlugin(t, "mesh")
 	theirs := readText(t, h.conflist())
 	h.notes(t, "chained the plugin mesh, by an entry")
+
 	h.restart(t, flags...)
 	h.serves(t, strictProbe, "200 OK")
 	assert.Contains(t, h.cli(t, exitOK, "status"), "chained the plugin mesh")

@@ -35,6 +35,7 @@ func TestAPodWithSpoofedPacketsIsNamed(t *testing.T) {
 
 	dropped := finding("spoofed-packets", "vpn/gateway", "are dropped", "-network-policy-routers", "policyRouters")
 	r.awaitWarning(t, dropped, true)
+
 	now := r.status(t, isReady)
 	require.False(t, finding("spoofed-packets", "free/client").in(now.warnings()))
 	requireFinding(t, findingsAt(now.Findings, "advisory"), dropped) // does not fail the command check

@@ -61,13 +61,16 @@ func TestReadinessIsLogged(t *testing.T) {
 			h.start(t, append([]string{"-resync", "20ms", "-conflist-template", h.path("template")}, flags...)...)
 			h.logsAfter(t, 0, `level=WARN msg="not ready" reason="-conflist-template=\"`+h.path("template")+
 				`\": result of template: parse network configuration: decode JSON: line 1, `)
+
 			h.stop(t)
 			h.start(t, append([]string{"-resync", "20ms"}, flags...)...)
 			h.logsAfter(t, 0, `level=INFO msg="ready: pods can be attached"`)
+
 			before := len(h.log())
 			h.do(t, "ip link del cnikit.5000")
 			h.logsAfter(t, before, "msg=round")
 			h.stop(t)
+
 			assert.Equal(t, 1, strings.Count(h.log(), "not ready"), "an unchanged state is logged once")
 			assert.Equal(t, 1, strings.Count(h.log(), "ready: pods"))
 		})
@@ -88,6 +91,7 @@ func TestAgentReportsAMissingTopology(t *testing.T) {
 	h := newHost(t)
 	h.start(t)
 	h.notReadyFor(t, finding("source-error", "", "topology.json"))
+
 	h.publish(t, nodeA())
 	h.status(t, isReady)
 }
@@ -148,6 +152,7 @@ func TestTheConflistStaysWhenTheBridgeBecomesSomethingElse(t *testing.T) {
 			flags := h.pluginFlags(t, "-resync", "50ms")
 			h.startReady(t, flags...)
 			p := h.addPod(t, "pod")
+
 			if whileDown {
 				h.stop(t)
 			}
@@ -157,6 +162,7 @@ func TestTheConflistStaysWhenTheBridgeBecomesSomethingElse(t *testing.T) {
 			if whileDown {
 				h.start(t, flags...)
 			}
+
 			reason := h.notReadyFor(t, finding("bridge-unusable", "cni0", `"veth"`)).Reason
 			require.ErrorContains(t, h.runtimeStatus(t), reason)
 			require.ErrorContains(t, h.newPod(t, "late").add(t), "cni0")
@@ -167,11 +173,13 @@ func TestTheConflistStaysWhenTheBridgeBecomesSomethingElse(t *testing.T) {
 			if !whileDown {
 				awaitFile(t, h.conflist())
 			}
+
 			h.do(t, "ip link del cni0")
 			h.status(t, isReady)
 			assert.FileExists(t, h.conflist())
 			require.NoError(t, p.add(t))
 			require.NoError(t, p.del(t))
+
 			h.do(t, "ip link set eth0 mtu 1400")
 			h.status(t, func(r report) bool { return r.Ready && r.MTU == 1350 })
 		})
@@ -194,6 +202,7 @@ func TestAStaleFileDoesNotReportReadyForLong(t *testing.T) {
 			if c.broken != "" {
 				h.do(t, c.broken)
 			}
+
 			api := newAPIServer(t, h)
 			api.setSilent(true)
 			h.startOn(t, api, "-cache-file=")
@@ -201,6 +210,7 @@ func TestAStaleFileDoesNotReportReadyForLong(t *testing.T) {
 				h.notReadyFor(t, finding("tunnel-down", "cnikit.5000", c.want))
 				return
 			}
+
 			rig.Await(t, "the agent sends a request", func() bool { return len(api.Requests()) > 0 })
 			before := h.status(t, func(report) bool { return true })
 			assert.True(t, before.Ready, "a restart is not an outage")
@@ -227,6 +237,7 @@ func TestAStaleFileDoesNotComplainForLong(t *testing.T) {
 	h.startReady(t)
 	h.kill(t)
 	require.NoError(t, os.WriteFile(h.statusFile(), []byte(`{"ready":false,"reason":"an outdated reason"}`), 0o600))
+
 	api := newAPIServer(t, h)
 	api.endpoint.Down()
 	h.startOn(t, api, "-cache-file=")
@@ -243,6 +254,7 @@ func TestTheStatusListsOnlySoManyProblems(t *testing.T) {
 		nodes = append(nodes,
 			overlay.Node{Name: fmt.Sprintf("bad%d", i), UID: fmt.Sprint(i), PodCIDRs: []string{"10.9.0.0/24"}})
 	}
+
 	h.publish(t, nodes...)
 	h.start(t)
 	r := h.status(t, isReady)
@@ -258,9 +270,11 @@ func TestReady(t *testing.T) {
 		assert.Empty(t, stdout)
 		return code, said
 	}
+
 	code, said := ask()
 	assert.Equal(t, 1, code)
 	assert.Equal(t, "cnikit-agent: not ready: the agent has not reported yet, "+path+" does not exist\n", said)
+
 	for content, want := range map[string]string{
 		`{"ready":true,"problems":[]}`:          "",
 		`{"ready":false,"reason":"no address"}`: "cnikit-agent: not ready: no address\n",

@@ -34,6 +34,7 @@ func TestPoliciesChooseAddressAndPath(t *testing.T) {
 			for i := range c.nodes {
 				c.nodes[i].Addresses = strings.Fields(strings.ReplaceAll(tc.addresses, "N", fmt.Sprint(i+1)))
 			}
+
 			c.up(t, tc.flag).hosts[0].shows(t, tc.command, tc.shows, 1)
 			requireMTU(t, tc.mtu, c.pods...)
 		})
@@ -47,6 +48,7 @@ func requireMTU(t *testing.T, mtu int, pods ...*pod) {
 		p.inside().shows(t, "ip link show eth0", fmt.Sprintf("mtu %d ", mtu), 1)
 		p.host.status(t, func(r report) bool { return isSettled(r) && r.MTU == mtu })
 	}
+
 	for i, from := range pods {
 		for _, ip := range pods[(i+1)%len(pods)].ips {
 			from.reach(t, ip) // a single packet is lost if the first neighbor solicitations are
@@ -65,6 +67,7 @@ func TestRunningPodsFollowTheMTU(t *testing.T) {
 	h := c.hosts[0]
 	h.sysAdmin = true
 	pods := c.up(t).pods
+
 	for _, mtu := range firstOrAll(t, []int{1350, 8950}) {
 		h.do(t, fmt.Sprint("ip link set eth0 mtu ", mtu+50))
 		fileShows(t, h.conflist(), fmt.Sprint(`"mtu": `, mtu), 1)
@@ -75,11 +78,13 @@ func TestRunningPodsFollowTheMTU(t *testing.T) {
 		}
 		require.NoError(t, pods[0].check(t))
 	}
+
 	hidden := h.addPod(t, "hidden")
 	pods[0].inside().do(t, "ip link set eth0 mtu 1290")
 	h.do(t, "ip link set eth0 mtu 1500")
 	h.warned(t, finding("target-failing", "MTU of pods", "1450", "not visible"))
 	pods[0].inside().shows(t, "ip link show eth0", "mtu 1290", 1)
+
 	master := map[string]string{"bridge": "master cni0"}[pluginOf(t)]
 	h.do(t, "ip link add vethother mtu 1480 "+master+" type veth peer name other")
 	require.NoError(t, hidden.del(t))
@@ -112,6 +117,7 @@ func TestTheTunnelChangesNodeByNode(t *testing.T) {
 			c := newCluster(t, 2)
 			api := newAPIServer(t, c.hosts[0], c.nodes...)
 			apis := []*apiServer{api, api.alsoOn(c.hosts[1])}
+
 			start := func(m move) {
 				h, flags := c.hosts[m.node], strings.Fields("-"+strings.ReplaceAll(m.tunnel, ",", " -"))
 				if by == "annotation" {
@@ -126,10 +132,12 @@ func TestTheTunnelChangesNodeByNode(t *testing.T) {
 					c.publish(t)
 				}
 			}
+
 			c.publish(t)
 			start(move{0, old})
 			start(move{1, old})
 			c.up(t)
+
 			requireNoLoss(t, c.pods[0], c.pods[1], func() {
 				for _, m := range firstOrAll(t, []move{{1, changed}, {1, old}, {0, changed}, {1, changed}, {0, old}, {1, old}}) {
 					h := c.hosts[m.node]
@@ -153,10 +161,13 @@ func TestAdvertisingReportsMissingPermissionsAndRestoresAnnotations(t *testing.T
 	elsewhere.Addresses = []string{"10.0.2.15"}
 	api := newAPIServer(t, h, nodeA())
 	api.forbid(func(r fakeapi.Request) bool { return r.Verb == "patch" })
+
 	h.startOn(t, api, "-advertise", "-underlay-interface=eth0")
 	h.warned(t, finding("advertise-failed", "", `patch on "nodes/status"`))
+
 	api.permit()
 	h.unwarned(t)
+
 	api.put(elsewhere)
 	api.awaitAnnotation(t, "a", kube.TunnelAnnotation, "port=4789,vni=5000,mtu=1450")
 	api.awaitAnnotation(t, "a", kube.AddressAnnotation, "192.0.2.1,2001:db8::1")
@@ -175,11 +186,13 @@ func TestANodeBootsWhileTheAPIServerHangs(t *testing.T) {
 	h.startOn(t, api, "-cache-max-age=1ms")
 	h.logs(t, "old, more than 1ms", 1)
 	h.stop(t)
+
 	h.startOn(t, api)
 	r := h.status(t, isReady)
 	require.True(t, r.Stale)
 	require.Contains(t, r.Problems[0].Message, "is stale")
 	c.requireMesh(t)
+
 	requireNoLoss(t, c.pods[0], c.pods[1], func() {
 		api.setSilent(false)
 		api.endpoint.Down()

@@ -21,6 +21,7 @@ func TestUninstallRemovesEverything(t *testing.T) {
 	p := h.addPod(t, "pod")
 	require.NoError(t, p.del(t))
 	h.stop(t)
+
 	foreign := h.path("bin", "loopback")
 	require.NoError(t, os.WriteFile(foreign, []byte("somebody else's"), 0o755))
 	other := h.path("net.d", "99-other.conflist")
@@ -38,6 +39,7 @@ func TestUninstallRemovesEverything(t *testing.T) {
 	} {
 		removed += "removed " + thing + "\n"
 	}
+
 	for _, want := range []string{removed, ""} {
 		out := h.uninstall(t, exitOK)
 		assert.ElementsMatch(t, strings.Split(want, "\n"), strings.Split(out, "\n"))
@@ -60,6 +62,7 @@ func TestUninstallRemovesNothingWhilePodsAreAttached(t *testing.T) {
 	h.startReady(t, h.pluginFlags(t)...)
 	p := h.addPod(t, "pod")
 	h.stop(t)
+
 	with := h.state(t)
 	refused := func(attached string) {
 		out := h.uninstall(t, exitFailed)
@@ -69,6 +72,7 @@ func TestUninstallRemovesNothingWhilePodsAreAttached(t *testing.T) {
 		}
 		assert.Contains(t, h.state(t).String(), "vxlan")
 	}
+
 	refused(`1 interfaces of pods of network "cnikit" are attached, such as \w+`)
 	assert.Empty(t, with.Diff(h.state(t)))
 	if pluginOf(t) == "bridge" {
@@ -76,6 +80,7 @@ func TestUninstallRemovesNothingWhilePodsAreAttached(t *testing.T) {
 		refused(`1 interfaces of pods of network "cnikit" are attached, such as \w+`)
 		h.do(t, "ip link add cni0 type bridge") // a bridge of any plugin
 	}
+
 	require.NoError(t, p.del(t))
 	if pluginOf(t) == "bridge" {
 		h.do(t, "ip link add foreign master cni0 type veth peer name other")
@@ -98,6 +103,7 @@ func TestUninstallReportsEveryError(t *testing.T) {
 	h.putConflist(t, `{"name":"cnikit","plugins":[{"type":"p"}]}`)
 	require.NoError(t, os.MkdirAll(filepath.Dir(h.statusFile()), 0o755))
 	require.NoError(t, os.WriteFile(h.statusFile(), []byte("{}"), 0o600))
+
 	out := h.uninstall(t, exitFailed)
 	for _, want := range []string{
 		"removed conflist " + h.conflist() + "\n", "cnikit-agent: ", "device cnikit.5000: left alone",
@@ -145,6 +151,7 @@ func TestUninstallRemovesNothingBesideForeignObjects(t *testing.T) {
 			h := newHost(t, nodeA())
 			h.startReady(t)
 			h.stop(t)
+
 			c.there(t, h)
 			before := h.state(t)
 			out := h.uninstall(t, exitFailed)
@@ -167,6 +174,7 @@ func TestUninstallFromTheDirectoryOfThePlugins(t *testing.T) {
 	h := newHost(t)
 	require.NoError(t, os.Mkdir(h.path("bin"), 0o755))
 	h.do(t, "cp "+agentProgram(t)+" "+h.path("bin", "cnikit-agent")) // a fork could keep our own file open for writing
+
 	out, err := h.ns.Command(t.Context(), h.path("bin", "cnikit-agent"), "uninstall",
 		"-cache-file=", "-bin-dir", h.path("bin"),
 		"-conf-dir", h.path("net.d"), "-status-file", h.statusFile()).CombinedOutput()
@@ -249,12 +257,14 @@ func TestUninstallThatIsEndedWhileItWaitsPutsTheConflistBack(t *testing.T) {
 	h := newHost(t, nodeA())
 	h.startReady(t)
 	h.stop(t)
+
 	unlock := h.lock(t) // the wait cannot end before the signal
 	defer unlock()
 	cmd := h.command(t, "uninstall", "-cache-file=", "-conf-dir", h.path("net.d"),
 		"-status-file", h.statusFile(), "-bin-dir=")
 	require.NoError(t, cmd.Start())
 	awaitFile(t, h.aside())
+
 	require.NoError(t, cmd.Process.Signal(os.Interrupt))
 	require.Error(t, cmd.Wait())
 	assert.Regexp(t, "nothing is removed: .*context canceled", h.log())

@@ -85,10 +85,12 @@ func TestAnUpgradeWritesOnlyTheChangedPlugin(t *testing.T) {
 	monitor, err := h.ns.Monitor()
 	require.NoError(t, err)
 	defer monitor.Close()
+
 	requireNoLoss(t, c.pods[0], c.pods[1], func() {
 		h.takeOver(t, nextRelease(t), "conflist")
 		h.status(t, isSettled)
 	})
+
 	changes, err := monitor.Changes()
 	require.NoError(t, err)
 	// the kernel announces these some time after an ADD
@@ -162,6 +164,7 @@ func testTakeOverWithRules(t *testing.T, other release) {
 		}
 		require.NoError(t, lasting.check(t))
 	}
+
 	var passing []*pod
 	c.alternate(t, other, func(i int) *pod {
 		passing = append(passing, h.podAtPort(t, 8081+i))
@@ -178,6 +181,7 @@ func testTakeOverWithRules(t *testing.T, other release) {
 			require.ErrorIs(t, outside.connectToPortOf(p, node), syscall.ECONNREFUSED, p.name)
 		}
 	}
+
 	require.NoError(t, c.pods[0].del(t))
 	h.stop(t)
 	h.uninstall(t, exitOK)
@@ -196,6 +200,7 @@ func TestABrokenReleaseLeavesThePreviousPlugins(t *testing.T) {
 	h.status(t, isSettled)
 	files := []string{h.conflist(), h.path("bin", "cnikit-bridge"), h.path("bin", "cnikit-ipam")}
 	before := h.stamps(t, files...)
+
 	h.takeOver(t, nextRelease(t).with(t, "cnikit-ipam", func(b []byte) []byte { return b[:20] }), "status")
 	h.awaitWarning(t, finding("target-failing", "executables", "cnikit-ipam", "VERSION"), true)
 	require.Equal(t, before, h.stamps(t, files...))
@@ -209,6 +214,7 @@ func TestASecondAgentNamesThePodOfTheFirst(t *testing.T) {
 	first.Env = []string{"POD_NAME=cnikit-x7k2p"}
 	defer h.node.Launch(t, first).Stop(t)
 	h.status(t, isReady)
+
 	h.start(t)
 	h.logs(t, `agent="pod cnikit-x7k2p, since 2`, 1)
 }

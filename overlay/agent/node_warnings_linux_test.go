@@ -37,6 +37,7 @@ func TestStrictReversePathFiltersAreReported(t *testing.T) {
 		h.publish(t, nodeA(), nodeB())
 		h.start(t, h.pluginFlags(t, "-resync", "50ms", "-masquerade=false")...)
 	}
+
 	for _, h := range []*host{a, b} {
 		h.status(t, isReady)
 		h.unwarned(t)
@@ -49,6 +50,7 @@ func TestStrictReversePathFiltersAreReported(t *testing.T) {
 	b.setRPFilter(t, "eth0", "1")
 	atB := b.warned(t, strict).Warnings[0]
 	p.requireCutOff(t, other, "the filter is strict")
+
 	b.setRPFilter(t, "eth0", "2")
 	b.unwarned(t)
 	p.reach(t, other)
@@ -77,6 +79,7 @@ func TestPodsReachTheWorld(t *testing.T) {
 	a, b := joinHost(t, underlay, "a", "192.0.2.1/24"), joinHost(t, underlay, "b", "192.0.2.2/24")
 	joinHost(t, underlay, "outside", "192.0.2.9/24")
 	outside := netip.MustParseAddr("192.0.2.9")
+
 	flags := a.pluginFlags(t)
 	for _, h := range []*host{a, b} {
 		h.setRPFilter(t, "all", "1")
@@ -84,12 +87,15 @@ func TestPodsReachTheWorld(t *testing.T) {
 		h.startReady(t, flags...)
 		h.unwarned(t)
 	}
+
 	p := a.addPod(t, "pod")
 	for _, to := range []string{"192.0.2.9", "192.0.2.2", "10.244.2.0"} {
 		p.reach(t, netip.MustParseAddr(to))
 	}
+
 	a.kill(t)
 	p.reach(t, outside)
+
 	a.start(t, append(flags, "-masquerade=false")...)
 	a.warned(t, finding("strict-rp-filter", "eth0"))
 	require.Eventually(t, func() bool {
@@ -104,9 +110,11 @@ func TestReversePathFiltersOfIPv6PodsDoNotMatter(t *testing.T) {
 	h := newHost(t)
 	h.setRPFilter(t, "all", "1")
 	n := nodeA()
+
 	h.publish(t, n)
 	h.start(t, "-masquerade=false")
 	h.warned(t, finding("strict-rp-filter", "eth0"))
+
 	n.PodCIDRs = n.PodCIDRs[1:]
 	h.publish(t, n)
 	h.unwarned(t)
@@ -121,17 +129,20 @@ func TestAFileThatComesBeforeTheConflistIsReported(t *testing.T) {
 		require.NoError(t, install.WriteFile(path, install.File{Content: []byte(`{"name":"theirs"}`)}))
 		return path
 	}
+
 	require.NoError(t, os.MkdirAll(h.path("net.d", "00-directory.conflist"), 0o755))
 	put("00-other.conflist.bak")
 	put("20-other.conflist")
 	h.startReady(t, "-resync", "50ms")
 	h.unwarned(t)
+
 	for _, name := range []string{"05-other.conf", "10-cni.json", ".hidden.conflist"} {
 		path := put(name)
 		h.warned(t, finding("conflist-precedence", path))
 		require.NoError(t, os.Remove(path))
 		h.unwarned(t)
 	}
+
 	put("05-other.conflist")
 	put("06-other.conflist")
 	h.warned(t, finding("conflist-precedence", h.path("net.d", "05-other.conflist"))) // the first file counts
@@ -144,12 +155,15 @@ func TestPluginsThatATemplateNeedsAreReportedWhenTheyAreNotThere(t *testing.T) {
 		{"type":"bridge","ipam":{"type":"host-local"}},{"type":"cnikit-bridge"},{"type":"bridge"}]}`)
 	h.putPlugin(t, "bridge", allVersions)
 	require.NoError(t, os.Chmod(h.path("bin", "bridge"), 0o644)) // not executable
+
 	h.start(t, h.pluginFlags(t,
 		"-conflist-template", h.path("template"), "-resync", "50ms")...)
 	missing := func(names string) cause { return finding("plugin-missing", h.conflist(), " needs "+names+", not in ") }
 	h.warned(t, missing("bridge, host-local"))
+
 	require.NoError(t, os.Chmod(h.path("bin", "bridge"), 0o755))
 	warning := h.warned(t, missing("host-local")).Warnings[0]
+
 	h.putPlugin(t, "host-local", allVersions)
 	h.unwarned(t)
 	assert.Contains(t, h.log(), warning)
@@ -165,6 +179,7 @@ func TestAFirewallThatDropsPacketsOfPodsIsReported(t *testing.T) {
 	}
 	p, q := a.addPod(t, "p"), b.addPod(t, "q")
 	p.reach(t, q.ips[0])
+
 	for tool, by := range map[string]string{
 		"iptables-legacy": "FORWARD of iptables-legacy",
 		"iptables-nft":    "FORWARD in the nftables table ip filter",
@@ -172,6 +187,7 @@ func TestAFirewallThatDropsPacketsOfPodsIsReported(t *testing.T) {
 		a.do(t, tool+" -P FORWARD DROP")
 		a.warned(t, finding("firewall-drops-pods", "", by))
 		p.requireCutOff(t, q.ips[0], "the policy is to drop")
+
 		for _, rule := range []string{
 			"-N PODS", "-A PODS -s 10.244.0.0/16 -j ACCEPT", "-A PODS -d 10.244.0.0/16 -j ACCEPT", "-I FORWARD -j PODS",
 		} {
@@ -180,6 +196,7 @@ func TestAFirewallThatDropsPacketsOfPodsIsReported(t *testing.T) {
 		a.unwarned(t)
 		p.reach(t, q.ips[0])
 	}
+
 	a.stop(t)
 	assert.Equal(t, 2, strings.Count(a.log(), "this host needs attention"), "once each time")
 }
@@ -193,9 +210,11 @@ func TestAFullRangeIsReported(t *testing.T) {
 	})
 	h.startReady(t, h.pluginFlags(t, "-resync", "50ms")...)
 	h.unwarned(t)
+
 	p := h.addPod(t, "pod")
 	require.Empty(t, h.warned(t, finding("ip-range-full", "")).Blockers)
 	require.NoError(t, h.runtimeStatus(t))
+
 	require.NoError(t, p.del(t))
 	h.unwarned(t)
 }
@@ -214,6 +233,7 @@ func TestAFailedUpdateLeavesTheNodeReady(t *testing.T) {
 	require.NoError(t, os.Remove(h.path("bin", ".cnikit-agent.cnikit-installed")))
 	// works, but is not recorded
 	require.NoError(t, install.WriteFile(own, install.File{Content: append(content, 0), Mode: 0o755}))
+
 	h.start(t, flags...)
 	outdated := finding("target-failing", "executables")
 	h.warned(t, outdated)
@@ -232,6 +252,7 @@ func TestAgentWorksWithReadOnlySettings(t *testing.T) {
 	if !cnitest.OwnMounts(t) {
 		return
 	}
+
 	for _, forwards := range []string{"1", "0"} {
 		h := newHost(t, nodeA(), nodeB())
 		h.do(t, "sysctl -w net.ipv4.ip_forward="+forwards)
@@ -240,6 +261,7 @@ func TestAgentWorksWithReadOnlySettings(t *testing.T) {
 			return errors.Join(unix.Mount("/proc/sys", "/proc/sys", "", unix.MS_BIND|unix.MS_REC, ""),
 				unix.Mount("", "/proc/sys", "", unix.MS_BIND|unix.MS_REMOUNT|unix.MS_RDONLY, ""))
 		}))
+
 		h.start(t, "-resync", "100ms")
 		r := h.status(t, func(r report) bool { return r.Ready && (len(r.Warnings) > 0) == (forwards == "0") })
 		assert.FileExists(t, h.conflist())
@@ -249,6 +271,7 @@ func TestAgentWorksWithReadOnlySettings(t *testing.T) {
 			h.check(t, exitFindings).has(t, "fail", "sysctls", finding("sysctl-read-only", "net/ipv4/ip_forward", "read-only"))
 		}
 		h.routes(t, []string{"10.244.2.0/24"}, nil)
+
 		h.stop(t)
 		require.NoError(t, h.ns.Do(func() error { return unix.Unmount("/proc/sys", unix.MNT_DETACH) }))
 	}

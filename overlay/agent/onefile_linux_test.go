@@ -156,6 +156,7 @@ func TestOneFileIsAgentAndPlugins(t *testing.T) {
 	assert.Equal(t, "1.1.0", list.Version())
 	assert.Contains(t, list.PluginTypes(), "cnikit-portmap")
 	n.requireLoopback(t)
+
 	bin := n.bin()
 	for name := range plugins.All() {
 		assert.True(t, host.SameFile(bin+"/acme", filepath.Join(bin, name)), name)
@@ -203,6 +204,7 @@ func TestTheSearchForLoopbackStartsNoAgent(t *testing.T) {
 echo '{"supportedVersions": ["1.0.0"]}'
 `
 	require.NoError(t, os.WriteFile(image+"/cnikit-bridge", []byte(script), 0o755))
+
 	code, out := execute(t, Config{}, "install", "-executables", image, "-bin-dir", t.TempDir())
 	require.Zero(t, code, out)
 	assert.NoFileExists(t, image+"/started")
@@ -211,6 +213,7 @@ echo '{"supportedVersions": ["1.0.0"]}'
 func TestRefusalsAndSkippedHooks(t *testing.T) {
 	testenv.Long(t)
 	t.Parallel()
+
 	for flag, want := range map[string]struct {
 		fail, start []string
 		warning     bool
@@ -226,9 +229,11 @@ func TestRefusalsAndSkippedHooks(t *testing.T) {
 			require.NoError(t, os.Symlink(linksToSelf(t, "cnikit-ptp", "cnikit-portmap"), n.bin()))
 			flags = append(strings.Fields(flag), flags[0])
 			require.NoError(t, remote.Gate{Closed: []string{"bank"}}.Write(conflist.Socket(n.dir, "test")))
+
 			n.start(t, flags...)
 			assert.Equal(t, want.warning, warns(codes.PodHooksSkipped, "doorman")(n.await(t, isSettled)))
 			assert.Equal(t, want.warning, strings.Contains(fmt.Sprint(n.check(t, "fail", flags...)), codes.PodHooksSkipped))
+
 			for _, id := range want.fail {
 				// Behind the gate, a pod passes until the agent answers in time.
 				require.Eventually(t, func() bool {
@@ -247,11 +252,13 @@ func TestAPageOfAFeatureMayHaveAPatternOfTheAgent(t *testing.T) {
 	n, _ := newProgramNode(t, "agent")
 	n.start(t, "-plugin=ptp", "-doorman=pages")
 	n.await(t, isSettled)
+
 	var page string
 	require.Eventually(t, func() bool {
 		return status.Get(t.Context(), n.dir+"/status.sock", "/healthz", &page) == nil
 	}, rig.Patience, 10*time.Millisecond)
 	assert.Equal(t, "doorman", page)
+
 	overview, err := status.Ask(t.Context(), n.dir+"/status.sock")
 	require.NoError(t, err)
 	assert.Equal(t, "a", overview.Node)

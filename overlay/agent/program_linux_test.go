@@ -67,6 +67,7 @@ func TestInstallSeesWhatAFeatureConfigures(t *testing.T) {
 			},
 		},
 	}}
+
 	for flags, network := range map[string]string{"-mtu=1400": "configured", "-network=given": "given"} {
 		code, out := execute(t, c, "install", "-executables", image, "-bin-dir", dir+"/bin", "-replace",
 			"-pod-cidrs=10.1.1.0/24", flags)
@@ -84,6 +85,7 @@ func TestStatusAndReadySeeWhatAFeatureConfigures(t *testing.T) {
 	n := newTestNode(t)
 	n.start(t)
 	n.await(t, func(r status.Report) bool { return r.Ready })
+
 	c := Config{Network: filepath.Base(n.dir), Features: []Feature{{Configure: func(c *Config) error {
 		c.StatusFile = n.dir + "/status"
 		return errors.New("a flag of run is missing")
@@ -92,6 +94,7 @@ func TestStatusAndReadySeeWhatAFeatureConfigures(t *testing.T) {
 	assert.Zero(t, code, out)
 	_, out = execute(t, c, "status")
 	assert.Contains(t, out, "last report: ready", "it reads the file, since this agent has another socket")
+
 	code, _ = execute(t, c, "ready", "-status-file", n.dir+"/other")
 	assert.NotZero(t, code, "the flag wins")
 }
@@ -113,6 +116,7 @@ func TestATopologyThatAnEarlierReleaseStoredStaysInUse(t *testing.T) {
 		return nil
 	}}
 	c := Config{Node: "a", Network: "own", DataDir: filepath.Dir(stored), Backend: plain{}, Features: []Feature{move}}
+
 	o := newOptions(c, t.Output(), t.Output())
 	require.NoError(t, configureRun(t, o))
 	assert.Equal(t, stored, o.cache.Path)
@@ -131,9 +135,11 @@ func TestEachCommandNamesTheMistakeInATemplate(t *testing.T) {
 		template := t.TempDir() + "/template"
 		require.NoError(t, os.WriteFile(template, []byte(templateOf(plugin)), 0o600))
 		flags := []string{"-conflist-template", template, "-executables", imageWith(t, "acme"), "-bin-dir", n.dir + "/bin"}
+
 		code, out := execute(t, Config{}, append([]string{"install"}, flags...)...)
 		assert.NotZero(t, code)
 		assert.Regexp(t, `^\S+: -conflist-template=.*`+mistake, out)
+
 		requireNamed := func() {
 			for _, command := range []string{"plan", "check"} {
 				out, err := n.command(t, command, flags...).CombinedOutput()
@@ -144,6 +150,7 @@ func TestEachCommandNamesTheMistakeInATemplate(t *testing.T) {
 			}
 		}
 		requireNamed()
+
 		stop := n.start(t, flags...)
 		n.await(t, func(r status.Report) bool { return strings.Contains(r.Reason, mistake) })
 		stop()

@@ -77,6 +77,7 @@ func requireNoLoss(t *testing.T, from, to *pod, event func()) {
 	var running sync.WaitGroup
 	defer running.Wait()
 	defer stop()
+
 	var flows []*cnitest.Flow
 	for _, ip := range to.ips {
 		flow, err := cnitest.OpenUDP(ctx, from.ns, to.ns, ip, step)
@@ -87,6 +88,7 @@ func requireNoLoss(t *testing.T, from, to *pod, event func()) {
 			assert.Zero(t, r.Lost(), "to %v: %v", ip, r)
 		})
 	}
+
 	answers := func() {
 		for _, flow := range flows {
 			until := flow.Report().Back + 3

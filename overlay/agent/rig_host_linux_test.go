@@ -109,6 +109,7 @@ func joinHost(t testing.TB, underlay *cnitest.Underlay, node string, addrs ...st
 
 	n := rig.NewNode(t, underlay, addrs...)
 	h := &host{node: n, ns: n.NS, dir: n.Dir, run: newRunDir(t)}
+
 	// A killed agent leaves its lock file, and the kernel reuses the inode by which the file names the namespace.
 	removeLocks := func() {
 		for _, path := range h.locks(t) {
@@ -117,6 +118,7 @@ func joinHost(t testing.TB, underlay *cnitest.Underlay, node string, addrs ...st
 	}
 	removeLocks()
 	t.Cleanup(removeLocks)
+
 	h.flags = []string{
 		"-node", node, "-conf-dir", h.path("net.d"), "-data-dir", h.path("leases"),
 		"-status-file", h.statusFile(), "-resync", "-1s",

@@ -55,6 +55,7 @@ func (j journey) newMatrix(t *testing.T) *matrix {
 	} else {
 		m.cluster = newWireGuardCluster(t)
 	}
+
 	m.surround(t)
 	t.Cleanup(func() {
 		for _, c := range slices.Concat(m.established...) {
@@ -66,6 +67,7 @@ func (j journey) newMatrix(t *testing.T) *matrix {
 		m.addCells(t, m.pods[0], m.pods[1])
 		return m
 	}
+
 	if j.keyed {
 		m.publishKeys(t)
 	}
@@ -78,6 +80,7 @@ func (j journey) newMatrix(t *testing.T) *matrix {
 	for _, h := range m.hosts {
 		h.status(t, isSettled)
 	}
+
 	m.pods = m.addPods(t, "first")
 	m.requireMesh(t)
 	for i, h := range m.hosts {
@@ -199,6 +202,7 @@ func (m *matrix) enter(t *testing.T, node int, s stage, last bool) {
 	h.status(t, func(r report) bool {
 		return isSettled(r) || s.byFlannel && r.Ready && !r.Stale // our IPv6 routes do not converge beside flannel's
 	})
+
 	m.stages[node] = s
 	if s.mtu != 0 { // as -advertise does
 		m.nodes[node].Tunnel = fmt.Sprint("mtu=", s.mtu)
@@ -211,6 +215,7 @@ func (m *matrix) enter(t *testing.T, node int, s stage, last bool) {
 		s.then(t, m, node, last)
 	}
 	m.requireMesh(t)
+
 	if last && s.mtu != 0 && m.pods[0].name != "old" {
 		for _, p := range m.pods { // they forget the MTUs of the rollout
 			narrower := fmt.Sprint("mtu lock ", s.mtu-10)
@@ -227,6 +232,7 @@ func (m *matrix) try(t *testing.T) {
 	moment := fmt.Sprintf("a: %s, b: %s", m.stages[0].name, m.stages[1].name)
 	m.stages[0].serverMTU = m.stages[1].mtu
 	tap := m.hosts[1].openTap(t)
+
 	var running sync.WaitGroup
 	slots := make(chan struct{}, 16) // more would overflow the buffers of sockets
 	worked := make([]bool, len(m.cells))
@@ -239,6 +245,7 @@ func (m *matrix) try(t *testing.T) {
 		})
 	}
 	running.Wait()
+
 	frames := tap.end()
 	for i, c := range m.cells {
 		seen := bytes.Contains(frames, []byte(c.String()))
@@ -279,6 +286,7 @@ func (m *matrix) tryNew(t *testing.T, i int, moment string) bool {
 	if limited {
 		limit = 30 * step
 	}
+
 	var err error
 	var seen netip.Addr
 	if c.echoClient, err = dialEcho(c.ns, c.network, c.source, m.nextPort(), c.destination, limit); err == nil {
@@ -289,6 +297,7 @@ func (m *matrix) tryNew(t *testing.T, i int, moment string) bool {
 		c.abort()
 		return false
 	}
+
 	if want := c.seenAs(c.opened); want.IsValid() {
 		assert.Equal(t, want.String(), seen.String(), "%s: the source of %v", moment, c.cell)
 	}

@@ -343,6 +343,7 @@ func TestPodsOfAPluginWithoutMarks(t *testing.T) {
 	n.Run("ip link add pod2 up type veth peer name pod3") // the agent looks after a link's event, but not after a route's
 	n.await(t, warns(codes.UnmarkedLinks, "ptp"))
 	stop()
+
 	out, err := n.command(t, "uninstall", "-bin-dir=").CombinedOutput()
 	require.Error(t, err)
 	require.Contains(t, string(out), "are attached, such as pod0")
@@ -360,6 +361,7 @@ func TestReadyForPods(t *testing.T) {
 		}
 		return n.Do(func() error { return a.readyForPods(t.Context()) })
 	}
+
 	noPlugins := reconcile.Findings{{Message: "no plugins"}}
 	require.EqualError(t, ready("eth0"), "it has just started")
 	require.NoError(t, ready("eth0", status.Facts{}))
@@ -388,9 +390,11 @@ func TestABridgeOfAnotherNetworkStays(t *testing.T) {
 	show := func() string {
 		return strings.Join(regexp.MustCompile(`mtu \d+|inet \S+`).FindAllString(n.Run("ip -4 addr show cni0"), -1), " ")
 	}
+
 	stop := n.start(t, "-backend=keyed", "-publish")
 	n.await(t, func(r status.Report) bool { return r.Ready && r.Targets["MTU of pods"].Converged })
 	stop()
+
 	out, err := n.command(t, "uninstall", "-bin-dir=").CombinedOutput()
 	require.NoError(t, err, "%s", out)
 	require.Equal(t, "mtu 1300 inet 10.9.0.1/24", show())
