@@ -9,6 +9,7 @@ import (
 
 	"github.com/cnikit/cnikit/cni/chain"
 	"github.com/cnikit/cnikit/cni/install"
+	"github.com/cnikit/cnikit/internal/codes"
 )
 
 func TestBandwidthIsChained(t *testing.T) {
@@ -38,7 +39,7 @@ func TestBandwidthIsChained(t *testing.T) {
 		}
 		require.Equal(t, want, types)
 		require.FileExists(t, h.path("bin", name))
-		h.awaitConflist(t, `"1.1.0"`, true)
+		h.awaitConflistWith(t, `"1.1.0"`)
 	}
 }
 
@@ -46,7 +47,7 @@ func TestBandwidthIsChained(t *testing.T) {
 func TestBandwidthThatOtherMeansInstall(t *testing.T) {
 	t.Parallel()
 	const name = "cnikit-bandwidth"
-	warning := finding("bandwidth-ignored", name)
+	warning := finding{Code: codes.BandwidthIgnored, Subject: name}
 	h := newHost(t)
 	bin := h.path("opt", "cni", "bin")
 	require.NoError(t, os.Mkdir(h.path("opt"), 0o755))
@@ -55,12 +56,12 @@ func TestBandwidthThatOtherMeansInstall(t *testing.T) {
 	h.publish(t, nodeA())
 	h.startInMounts(t, "mount --bind "+h.path("opt")+
 		" /opt; for d in /etc/containerd /etc/crio; do [ ! -d $d ] || mount -t tmpfs none $d; done", "-bandwidth")
-	h.awaitWarning(t, warning, true)
-	fileShows(t, h.conflist(), portmapType, 1)
+	h.awaitFinding(t, warning)
+	awaitFileText(t, h.conflist(), portmapType, 1)
 	require.NotContains(t, readText(t, h.conflist()), name)
 
 	require.NoError(t, os.Symlink("cnikit-bridge", filepath.Join(bin, name)))
-	fileShows(t, h.conflist(), name, 1)
-	h.awaitWarning(t, warning, false)
-	h.awaitConflist(t, `"1.1.0"`, true)
+	awaitFileText(t, h.conflist(), name, 1)
+	h.awaitNoFinding(t, warning)
+	h.awaitConflistWith(t, `"1.1.0"`)
 }

@@ -9,10 +9,11 @@ import (
 	"github.com/stretchr/testify/require"
 
 	"github.com/cnikit/cnikit/cni/netif"
+	"github.com/cnikit/cnikit/internal/codes"
 )
 
-// locked runs a function while the agent cannot repair the bridge. It first waits until a running repair ends.
-func (h *host) locked(t *testing.T, fn func()) {
+// runLocked runs a function while the agent cannot repair the bridge. It first waits until a running repair ends.
+func (h *host) runLocked(t *testing.T, fn func()) {
 	t.Helper()
 	defer h.lock(t)()
 	fn()
@@ -43,11 +44,11 @@ func TestTheBridgeIsKept(t *testing.T) {
 		"sysctl -w net.ipv4.conf.cni0.forwarding=0", "sysctl -w net.ipv6.conf.cni0.disable_ipv6=1",
 		"ip link del cni0",
 	} {
-		h.locked(t, func() { h.do(t, harm) }) // a flush fails if the addresses keep coming back
+		h.runLocked(t, func() { h.do(t, harm) }) // a flush fails if the addresses keep coming back
 		for _, to := range append(gateways, outside) {
 			p.reach(t, to)
 		}
-		h.locked(t, func() {}) // a port passes packets before it has its options
+		h.runLocked(t, func() {}) // a port passes packets before it has its options
 		require.NoError(t, p.check(t), harm)
 	}
 
@@ -58,11 +59,11 @@ func TestTheBridgeIsKept(t *testing.T) {
 	}
 
 	// also its link-local address, which it needs to find pods
-	h.locked(t, func() { h.do(t, "ip -6 addr flush dev cni0") })
+	h.runLocked(t, func() { h.do(t, "ip -6 addr flush dev cni0") })
 	require.Eventually(t, func() bool {
 		return strings.Contains(h.do(t, "ip -6 addr show dev cni0"), "inet6 fe80::")
 	}, patience, step)
-	h.unwarned(t)
+	h.awaitNoFindings(t)
 
 	h.do(t, "ip link set cni0 alias cnikit:bridge:new") // the mark of a bridge that an ADD is making
 	h.do(t, "ip addr flush dev cni0")
@@ -78,7 +79,7 @@ func TestARecreatedBridgeHasAllItsSettings(t *testing.T) {
 		`"hairpinMode"`, `"promiscMode"`, 1))
 	h.do(t, "ip link add former up type bridge") // the plugin then adds a route to each pod
 	h.do(t, "ip addr add 10.244.1.1/24 dev former")
-	c.up(t, "-conflist-template", h.path("template"))
+	c.start(t, "-conflist-template", h.path("template"))
 	web := h.addWebPod(t)
 
 	settings := func() []string {
@@ -90,16 +91,16 @@ func TestARecreatedBridgeHasAllItsSettings(t *testing.T) {
 	before := settings()
 
 	for _, alsoFlush := range []bool{false, true} {
-		h.locked(t, func() {
+		h.runLocked(t, func() {
 			h.do(t, "ip link del cni0")
 			if alsoFlush {
 				h.do(t, "nft flush ruleset")
 			}
 		})
-		h.shows(t, "sysctl -a -r cni0.route_localnet", "= 1", 1)
-		h.locked(t, func() { require.Equal(t, before, settings()) })
+		h.awaitOutput(t, "sysctl -a -r cni0.route_localnet", "= 1", 1)
+		h.runLocked(t, func() { require.Equal(t, before, settings()) })
 		require.NoError(t, web.check(t))
-		connect(t, &pod{ns: h.ns}, web, "127.0.0.1:80").trips(t, 1)
+		connect(t, &pod{ns: h.ns}, web, "127.0.0.1:80").roundTrip(t, 1)
 	}
 }
 
@@ -113,16 +114,17 @@ func TestABridgeOfAnotherPluginIsReported(t *testing.T) {
 		"ip link add cni0 type bridge", "ip addr add 10.244.1.1/24 dev cni0", "ip addr add fd00:1::1/64 dev cni0 nodad",
 		"ip link set cni0 up", "ip link add pod0 type veth peer name pod1", "ip link set pod0 master cni0 up",
 	)
-	h.unwarned(t)
+	h.awaitNoFindings(t)
 
 	h.do(t, "ip addr del 10.244.1.1/24 dev cni0")
-	h.warned(t, finding("foreign-bridge-damaged", "cni0", "[10.244.1.1/24]"))
+	h.awaitOnlyFindings(t, finding{Code: codes.ForeignBridgeDamaged, Subject: "cni0", Text: []string{"[10.244.1.1/24]"}})
 	h.do(t, "ip addr add 10.244.1.1/24 dev cni0")
-	h.unwarned(t)
+	h.awaitNoFindings(t)
 
 	h.do(t, "sysctl net.bridge.bridge-nf-call-iptables=0")
-	h.warned(t, finding("foreign-bridge-netfilter", "cni0", "nf_call_iptables 1"))
+	unfiltered := finding{Code: codes.ForeignBridgeNetfilter, Subject: "cni0", Text: []string{"nf_call_iptables 1"}}
+	h.awaitOnlyFindings(t, unfiltered)
 
 	h.do(t, "ip link set cni0 down")
-	h.warned(t, finding("foreign-bridge-damaged", "cni0", "down"))
+	h.awaitOnlyFindings(t, finding{Code: codes.ForeignBridgeDamaged, Subject: "cni0", Text: []string{"down"}})
 }

@@ -7,13 +7,14 @@ import (
 	"github.com/stretchr/testify/require"
 
 	"github.com/cnikit/cnikit/cni/cnitest"
+	"github.com/cnikit/cnikit/internal/codes"
 )
 
-// Most tests run the agent without CAP_SYS_ADMIN; see confined. Here it also sees a pod's namespace, as with the chart.
+// Most tests run the agent without CAP_SYS_ADMIN; see confine. Here it also sees a pod's namespace, as with the chart.
 func TestAPodThatTheAgentCannotEnterIsReportedAndKept(t *testing.T) {
 	cnitest.NeedRoot(t)
 	t.Parallel()
-	c := newCluster(t, 1).up(t)
+	c := newCluster(t, 1).start(t)
 	h, pod := c.hosts[0], c.pods[0]
 	h.stop(t)
 
@@ -21,17 +22,21 @@ func TestAPodThatTheAgentCannotEnterIsReportedAndKept(t *testing.T) {
 	mounts := `mkdir "$0"; mount -t tmpfs none "$0"; mkdir -p "$0/netns" "$0/${1#/run/}"; touch "$0/netns/pod"
 		mount --bind "$1" "$0/${1#/run/}"; mount --bind "$2" "$0/netns/pod"; mount --rbind "$0" /run; shift 2; exec "$@"`
 	container := []string{"--mount", "sh", "-ec", mounts, h.path("run"), h.run, pod.ns.Path()}
-	agent := h.confined(t, append([]string{"run"}, h.fileFlags()...))
+	agent := h.confine(t, append([]string{"run"}, h.fileFlags()...))
 	h.launch(t, h.node.Logged(t, cnitest.Tool(t, "unshare"), slices.Concat(container, agent)...))
 
 	h.do(t, "ip link set eth0 mtu 1400")
-	h.warned(t, finding("target-failing", "MTU of pods", "1350", "cannot enter", "CAP_SYS_ADMIN", pod.ips[0].String()))
-	h.serves(t, "/readyz", "200")
+	cannotEnter := finding{
+		Code: codes.TargetFailing, Subject: "MTU of pods",
+		Text: []string{"1350", "cannot enter", "CAP_SYS_ADMIN", pod.ips[0].String()},
+	}
+	h.awaitOnlyFindings(t, cannotEnter)
+	h.awaitPage(t, "/readyz", "200")
 	h.addPod(t, "new").reach(t, pod.ips[0])
 	require.Len(t, h.leases(t), 4)
 
 	require.NoError(t, pod.del(t))
-	h.unwarned(t)
+	h.awaitNoFindings(t)
 }
 
 func TestTheMTUWarningNamesThePods(t *testing.T) {
@@ -44,5 +49,5 @@ func TestTheMTUWarningNamesThePods(t *testing.T) {
 	h.addAsKubelet(t, "db")
 
 	h.do(t, "ip link set eth0 mtu 1400")
-	h.warned(t, finding("target-failing", "MTU of pods", "shop/db, shop/web"))
+	h.awaitOnlyFindings(t, finding{Code: codes.TargetFailing, Subject: "MTU of pods", Text: []string{"shop/db, shop/web"}})
 }

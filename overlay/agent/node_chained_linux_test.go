@@ -9,6 +9,7 @@ import (
 
 	"github.com/stretchr/testify/require"
 
+	"github.com/cnikit/cnikit/internal/codes"
 	"github.com/cnikit/cnikit/internal/test/testenv"
 )
 
@@ -50,10 +51,10 @@ func TestPoliciesProtectThePodsOfReferencePlugins(t *testing.T) {
 			free.reach(t, web.ips[0])
 			web.reach(t, db.ips[0])
 			web.reach(t, db.ips[1])
-			r.shows(t, "nft list ruleset", `" . `+free.ips[0].String(), 1) // its link admits only this address
-			warnings := r.status(t, policiesHold).warnings()
-			require.False(t, finding("plugin-without-notices", "").in(warnings))
-			require.False(t, finding("unmarked-links", kind, "NetworkPolicies").in(warnings))
+			r.awaitOutput(t, "nft list ruleset", `" . `+free.ips[0].String(), 1) // its link admits only this address
+			warnings := r.awaitStatus(t, policiesHold).warnings()
+			require.False(t, finding{Code: codes.PluginWithoutNotices}.in(warnings))
+			require.False(t, finding{Code: codes.UnmarkedLinks, Subject: kind, Text: []string{"NetworkPolicies"}}.in(warnings))
 
 			r.kill(t)
 			require.NoError(t, errors.Join(r.runtimeStatus(t), web.del(t)))
@@ -66,8 +67,8 @@ func TestPoliciesProtectThePodsOfReferencePlugins(t *testing.T) {
 			require.Len(t, r.leases(t), 6, "the runtime has deleted the pod that waits")
 
 			r.run() // without policies, the plugin has nothing to do
-			r.awaitConflist(t, `"socket"`, false)
-			r.status(t, isReady)
+			r.awaitConflistWithout(t, `"socket"`)
+			r.awaitStatus(t, isReady)
 			r.stop(t)
 			late := r.add("shop/late")
 			require.NoError(t, errors.Join(free.del(t), db.del(t), reuser.del(t), late.del(t)))
@@ -82,5 +83,5 @@ func TestAPluginWithoutNoticesIsReported(t *testing.T) {
 	r := newChainedRig(t, `{"cniVersion": "1.0.0", "name": "cnikit", "plugins": [{"type": "bridge", "isGateway": true,
 		"ipam": {"type": "host-local", "dataDir": {{json .DataDir}}, "subnet": "10.244.1.0/24"}}]}`)
 	r.run("-network-policy")
-	r.awaitWarning(t, finding("plugin-without-notices", "", `{"type": "cnikit-notices"}`), true)
+	r.awaitFinding(t, finding{Code: codes.PluginWithoutNotices, Text: []string{`{"type": "cnikit-notices"}`}})
 }

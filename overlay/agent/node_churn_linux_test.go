@@ -18,7 +18,7 @@ import (
 
 // absentNode returns a Node without a host.
 func absentNode(i int) overlay.Node {
-	return member(fmt.Sprint("n", i), fmt.Sprintf("172.16.%d.%d", i>>8, i&255), fmt.Sprintf("10.%d.%d.0/24", i>>8, i&255),
+	return newNode(fmt.Sprint("n", i), fmt.Sprintf("172.16.%d.%d", i>>8, i&255), fmt.Sprintf("10.%d.%d.0/24", i>>8, i&255),
 		fmt.Sprintf("fd01:%x::/64", i))
 }
 
@@ -29,8 +29,8 @@ func absentNodes(count int) (nodes []overlay.Node) {
 	return nodes
 }
 
-// total adds the numbers that a pattern finds in files.
-func total(files, pattern string) (n int) {
+// sumInFiles adds the numbers that a pattern finds in files.
+func sumInFiles(files, pattern string) (n int) {
 	paths, _ := filepath.Glob(files)
 	for _, path := range paths {
 		text, _ := os.ReadFile(path)
@@ -64,10 +64,10 @@ func (c churn) measure(t *testing.T, name string, bursts, size int, change func(
 	a, proc := c.hosts[0], fmt.Sprint("/proc/", c.hosts[0].agent.Process.Pid)
 	// The CPU time omits the requests for metrics after the last write: each copies all peers.
 	cost := func() (cpu time.Duration, applied, deleted int) {
-		for last := -1; last != applied+deleted; a.status(t, isSettled) { // the echo comes before the deletes
+		for last := -1; last != applied+deleted; a.awaitStatus(t, isSettled) { // the echo comes before the deletes
 			last = applied + deleted
 			time.Sleep(20 * step)
-			before, page := a.cpu(), a.serves(t, "/metrics", "reconcile_applied_total")
+			before, page := a.cpuTime(), a.awaitPage(t, "/metrics", "reconcile_applied_total")
 			applied, deleted = sum(page, `reconcile_applied_total (\d+)`), sum(page, `reconcile_deleted_total (\d+)`)
 			if last != applied+deleted {
 				cpu = before
@@ -77,19 +77,19 @@ func (c churn) measure(t *testing.T, name string, bursts, size int, change func(
 	}
 
 	_, applied0, deleted0 := cost()
-	cpu0 := a.cpu()
+	cpu0 := a.cpuTime()
 	var delays []time.Duration
 	for burst := range bursts {
 		time.Sleep(c.pause)
 		c.api.Delete("nodes", "c")
-		a.shows(t, "ip -6 route show fd00:3::/64", "via", 0)
+		a.awaitOutput(t, "ip -6 route show fd00:3::/64", "via", 0)
 		time.Sleep(c.pause)
 		began := time.Now()
 		for i := range size {
 			change(burst*size + i)
 		}
 		c.api.put(c.nodes[2])
-		c.pods[0].await(t, c.pods[2].ips[1])
+		c.pods[0].awaitReply(t, c.pods[2].ips[1])
 		delays = append(delays, time.Since(began).Round(time.Millisecond))
 	}
 
@@ -100,7 +100,7 @@ func (c churn) measure(t *testing.T, name string, bursts, size int, change func(
 		name, changes, ((cpu - cpu0) / time.Duration(changes)).Round(10*time.Microsecond),
 		float64(applied-applied0)/float64(changes),
 		float64(deleted-deleted0)/float64(changes), delays[bursts/2], delays[bursts*99/100],
-		total(proc+"/status", `VmHWM:\s+(\d+)`)>>10)
+		sumInFiles(proc+"/status", `VmHWM:\s+(\d+)`)>>10)
 
 	require.Greater(t, applied, applied0, name)
 	require.LessOrEqual(t, max(applied-applied0, deleted-deleted0), writesPerNode*changes, name)
@@ -121,12 +121,12 @@ func TestChurnCostsABoundedNumberOfWrites(t *testing.T) {
 			a, nodes := c.hosts[0], absentNodes(size)
 			c.api = newAPIServer(t, a, slices.Concat(c.nodes, nodes)...)
 			a.startOn(t, c.api)
-			c.up(t)
+			c.start(t)
 
 			requireNoLoss(t, c.pods[0], c.pods[1], func() { c.scenarios(t, nodes, bursts) })
-			a.shows(t, "ip route show proto 155", "via", size+2)
-			a.shows(t, "bridge fdb show dev cnikit.5000", "dst 172.17.", size)
-			a.shows(t, "bridge fdb show dev cnikit.5000", "dst", size+2)
+			a.awaitOutput(t, "ip route show proto 155", "via", size+2)
+			a.awaitOutput(t, "bridge fdb show dev cnikit.5000", "dst 172.17.", size)
+			a.awaitOutput(t, "bridge fdb show dev cnikit.5000", "dst", size+2)
 		})
 	}
 }
@@ -149,7 +149,7 @@ func (c churn) scenarios(t *testing.T, nodes []overlay.Node, bursts int) {
 	}
 	c.measure(t, "flapping Pod CIDR", bursts, 1, func(i int) { withPodsOf(2*size + i%2) })
 	c.measure(t, "duplicate Pod CIDR", bursts, 1, func(i int) { withPodsOf(size - 2 - i) })
-	c.hosts[0].status(t, func(r report) bool { return len(r.Problems) == 2 })
+	c.hosts[0].awaitStatus(t, func(r report) bool { return len(r.Problems) == 2 })
 	c.measure(t, "all nodes recreated", 1, size, func(i int) {
 		nodes[i].UID, nodes[i].Addresses = nodes[i].UID+"-new", []string{fmt.Sprintf("172.17.%d.%d", i>>8, i&255)}
 		c.api.put(nodes[i])

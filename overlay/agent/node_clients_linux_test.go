@@ -7,6 +7,7 @@ import (
 
 	"github.com/stretchr/testify/require"
 
+	"github.com/cnikit/cnikit/internal/codes"
 	"github.com/cnikit/cnikit/internal/test/rig"
 )
 
@@ -23,8 +24,8 @@ func TestARoutedClientDoesNotPassAPolicyAsTheNode(t *testing.T) {
 	api := newAPIServer(t, a, c.nodes...)
 	a.startOn(t, api, "-network-policy", "-translate-sources")
 	b.start(t)
-	a.status(t, policiesHold)
-	b.status(t, isSettled)
+	a.awaitStatus(t, policiesHold)
+	b.awaitStatus(t, isSettled)
 	server := b.runPod(t, "server")
 	for _, h := range []*host{a, b} {
 		h.setRPFilter(t, "all", "2")
@@ -46,12 +47,12 @@ func TestARoutedClientDoesNotPassAPolicyAsTheNode(t *testing.T) {
 
 	allow(`{"ipBlock":{"cidr":"0.0.0.0/0","except":["192.0.2.3/32"]}},{"ipBlock":{"cidr":"fd00::/8"}}`)
 	requireSources("192.0.2.3", "2001:db8::3")
-	refused := finding("untranslated-client", "", "192.0.2.3")
-	a.awaitWarning(t, refused, true)
-	requireFinding(t, findingsAt(a.status(t, isReady).Findings, "advisory"), refused)
+	refused := finding{Code: codes.UntranslatedClient, Text: []string{"192.0.2.3"}}
+	a.awaitFinding(t, refused)
+	requireFinding(t, findingsAt(a.awaitStatus(t, isReady).Findings, "advisory"), refused)
 
 	allow(`{"ipBlock":{"cidr":"0.0.0.0/0","except":["192.0.2.4/32"]}},{"podSelector":{}}`)
 	requireSources("10.244.1.0", "fd00:1::")
-	a.awaitWarning(t, refused, false)
-	require.Contains(t, a.cli(t, exitOK, "plan"), "nothing to do")
+	a.awaitNoFinding(t, refused)
+	require.Contains(t, a.runCommand(t, exitOK, "plan"), "nothing to do")
 }

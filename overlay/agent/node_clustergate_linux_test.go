@@ -8,14 +8,15 @@ import (
 	"github.com/stretchr/testify/require"
 
 	"github.com/cnikit/cnikit/cni/remote"
+	"github.com/cnikit/cnikit/internal/codes"
 	"github.com/cnikit/cnikit/internal/test/fakeapi"
 )
 
 const clusterPolicyCRD = "clusternetworkpolicies.policy.networking.k8s.io"
 
-// newClusterRig is a gateRig with a cluster policy instead of the NetworkPolicy. In the namespaces with the label
+// newClusterPolicyRig is a gateRig with a cluster policy instead of the NetworkPolicy. In the namespaces with the label
 // tenant, except "system", pods deny the pods of "system". The namespace "plain" lacks the label.
-func newClusterRig(t *testing.T) *gateRig {
+func newClusterPolicyRig(t *testing.T) *gateRig {
 	r := newGateRig(t)
 	r.extra = []string{"-network-policy-cluster"}
 	r.api.Delete("networkpolicies", "shop/db")
@@ -39,20 +40,20 @@ func (r *gateRig) gatePath() string {
 
 func TestPodsThatClusterPoliciesMaySelectNeedTheAgent(t *testing.T) {
 	long(t)
-	r := newClusterRig(t)
+	r := newClusterPolicyRig(t)
 	r.enforce()
-	r.status(t, policiesHold)
+	r.awaitStatus(t, policiesHold)
 
 	system, web, db := r.add("system/system"), r.add("shop/web"), r.add("shop/db")
 	system.requireCutOff(t, db.ips[0], "directly after the ADD")
 	web.reach(t, db.ips[1])
-	r.restricts(system, web, db)
+	r.awaitRestricted(system, web, db)
 
 	// A reboot removes the tables, and the API server is down.
 	r.kill(t)
 	r.do(t, "nft flush ruleset")
 	r.startForbidden()
-	r.shows(t, "nft list tables", "inet cnikit_policy_cnikit", 1)
+	r.awaitOutput(t, "nft list tables", "inet cnikit_policy_cnikit", 1)
 	system.requireCutOff(t, db.ips[1], "after the loss of the rules")
 	r.requireWaits("plain/plain", rbacFix) // the namespace may have got the label
 	r.requireWaits("created/meanwhile", rbacFix)
@@ -72,32 +73,32 @@ func TestPodsThatClusterPoliciesMaySelectNeedTheAgent(t *testing.T) {
 	r.api.Delete("customresourcedefinitions", clusterPolicyCRD)
 	r.enforce()
 	system.reach(t, db.ips[0])
-	fileShows(t, r.gatePath(), `{"version":1,"closed":[]`, 1)
-	r.shows(t, "nft list tables", "sources", 0)
+	awaitFileText(t, r.gatePath(), `{"version":1,"closed":[]`, 1)
+	r.awaitOutput(t, "nft list tables", "sources", 0)
 }
 
 // The gate of an agent without the flag has ignored the cluster policies.
 func TestFirstListOfClusterPoliciesNeedsItsPermission(t *testing.T) {
 	long(t)
-	r := newClusterRig(t)
+	r := newClusterPolicyRig(t)
 
 	flags := r.extra
 	r.extra = nil
 	r.enforce()
-	r.status(t, policiesHold)
+	r.awaitStatus(t, policiesHold)
 	system, db := r.add("system/system"), r.add("shop/db")
 	r.stop(t)
 
 	r.extra = flags
 	r.api.forbid(func(r fakeapi.Request) bool { return r.Resource == "clusternetworkpolicies" })
 	r.enforce()
-	r.awaitWarning(t, finding("policy-source-error", "", "list clusternetworkpolicies"), true)
+	r.awaitFinding(t, finding{Code: codes.PolicySourceError, Text: []string{"list clusternetworkpolicies"}})
 	require.NoFileExists(t, r.gatePath())
 	r.requireWaits("shop/web", rbacFix)
 	system.reach(t, db.ips[0]) // running pods are not denied while the policies are unknown
 
 	r.api.permit()
-	r.awaitWarning(t, policiesForbidden(), false)
+	r.awaitNoFinding(t, policiesForbidden())
 	web := r.add("shop/web")
 	system.requireCutOff(t, web.ips[0], "with the permission")
 

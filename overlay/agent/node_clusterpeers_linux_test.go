@@ -24,8 +24,8 @@ func startTenantNodes(t *testing.T, rules string) (a, b *host, api *apiServer) {
 
 	a.startOn(t, api, a.pluginFlags(t, "-network-policy", "-network-policy-cluster")...)
 	b.startOn(t, api.alsoOn(b), b.pluginFlags(t)...)
-	a.status(t, policiesHold)
-	b.status(t, func(r report) bool { return r.Ready })
+	a.awaitStatus(t, policiesHold)
+	b.awaitStatus(t, func(r report) bool { return r.Ready })
 	return a, b, api
 }
 
@@ -39,7 +39,7 @@ func TestDenyHoldsBeforeTheKubeletReportsAPod(t *testing.T) {
 		`"podIPs":[{"ip":"`+web.ips[0].String()+`"},{"ip":"`+web.ips[1].String()+`"}]`))
 
 	for _, ip := range db.ips {
-		web.await(t, ip)
+		web.awaitReply(t, ip)
 		job.requireCutOff(t, ip, "without a report")
 		(&pod{host: b, ns: b.ns}).reach(t, ip) // a node is not a pod, although it sends from its Pod CIDR
 	}
@@ -63,12 +63,12 @@ func TestRelabeledNamespaceLosesNoAllowedPacket(t *testing.T) {
 	})
 
 	for _, ip := range db.ips {
-		web.await(t, ip)
+		web.awaitReply(t, ip)
 	}
 
 	requireNoLoss(t, web, db, func() {
 		api.putJSON("Namespace", `{"metadata":{"name":"shop","labels":{"tenant":"green"}}}`)
-		a.serves(t, "/metrics", "cnikit_policy_listed 0")
+		a.awaitPage(t, "/metrics", "cnikit_policy_listed 0")
 		requireNoLoss(t, job, db, func() {}) // the old rules are in force
 		api.Hold(nil)
 		require.Eventually(t, func() bool {
@@ -85,9 +85,9 @@ func TestDeniedNodeIsClosedAtItsGatewayAndTunnel(t *testing.T) {
 	api.putJSON("Pod", `{"metadata":{"namespace":"blue","name":"free"},"spec":{"nodeName":"a"}}`)
 	require.NoError(t, free.add(t))
 
-	db.await(t, web.ips[0])
+	db.awaitReply(t, web.ips[0])
 	for _, address := range []string{"10.244.2.0", "10.244.2.1", "fd00:2::", "fd00:2::1"} {
-		free.await(t, netip.MustParseAddr(address))
+		free.awaitReply(t, netip.MustParseAddr(address))
 		db.requireCutOff(t, netip.MustParseAddr(address), "at an address of the node")
 	}
 }

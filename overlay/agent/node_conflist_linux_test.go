@@ -9,6 +9,7 @@ import (
 	"github.com/stretchr/testify/require"
 
 	"github.com/cnikit/cnikit/cni/install"
+	"github.com/cnikit/cnikit/internal/codes"
 )
 
 // brokenTemplates fail in four ways: read, parse, execute and use.
@@ -34,10 +35,10 @@ func TestWithABadTemplateTheFirstConflistIsHeldBack(t *testing.T) {
 
 	for want, path := range brokenTemplates(t, h) {
 		h.start(t, "-conflist-template", path, "-resync", "50ms")
-		r := h.notReadyFor(t, finding("invalid-conflist", h.conflist(), path, want))
+		r := h.awaitFirstNotReady(t, finding{Code: codes.InvalidConflist, Subject: h.conflist(), Text: []string{path, want}})
 		assert.Empty(t, r.Warnings, "it is the reason already")
 		assert.NoFileExists(t, h.conflist())
-		h.routes(t, []string{"10.244.2.0/24", "fd00:2::/64"}, nil)
+		h.awaitRoutes(t, routes{present: []string{"10.244.2.0/24", "fd00:2::/64"}})
 		h.stop(t)
 		require.NoError(t, os.Remove(h.statusFile()))
 	}
@@ -46,7 +47,8 @@ func TestWithABadTemplateTheFirstConflistIsHeldBack(t *testing.T) {
 	require.NoError(t, os.MkdirAll(h.path("net.d"), 0o755))
 	h.putConflist(t, theirs)
 	h.start(t, "-conflist-template", h.path("unreadable"), "-resync", "50ms")
-	h.notReadyFor(t, finding("invalid-conflist", h.conflist(), h.path("unreadable")))
+	unreadable := finding{Code: codes.InvalidConflist, Subject: h.conflist(), Text: []string{h.path("unreadable")}}
+	h.awaitFirstNotReady(t, unreadable)
 	content := readText(t, h.conflist())
 	assert.Equal(t, theirs, content, "the pods of another network are not the agent's")
 }
@@ -65,7 +67,7 @@ func TestWithABadTemplateTheConflistThatIsThereStays(t *testing.T) {
 	for want, path := range brokenTemplates(t, h) {
 		h.stop(t)
 		h.start(t, append([]string{"-conflist-template", path}, flags...)...)
-		h.warned(t, finding("invalid-conflist", h.conflist(), path, want))
+		h.awaitOnlyFindings(t, finding{Code: codes.InvalidConflist, Subject: h.conflist(), Text: []string{path, want}})
 	}
 
 	assert.Equal(t, 4, strings.Count(h.log(),
@@ -81,7 +83,7 @@ func TestWithABadTemplateTheConflistThatIsThereStays(t *testing.T) {
 	young.reach(t, old.ips[0])
 
 	h.publish(t, nodeA(), nodeB())
-	h.routes(t, []string{"10.244.2.0/24", "fd00:2::/64"}, nil)
+	h.awaitRoutes(t, routes{present: []string{"10.244.2.0/24", "fd00:2::/64"}})
 
 	require.NoError(t, os.Remove(h.conflist()))
 	awaitText(t, step, contentOf(h.conflist()), func(now string) bool { return now == content }, content)
@@ -103,19 +105,23 @@ func TestWithABadTemplateAConflistForOtherPodCIDRsWillNotDo(t *testing.T) {
 			h.stop(t)
 
 			if whileDown {
-				h.publish(t, recreated())
+				h.publish(t, recreatedNodeA())
 			}
 			h.start(t, "-conflist-template", bad)
 			if !whileDown {
-				h.status(t, func(r report) bool { return r.Ready && len(r.Warnings) > 0 })
-				h.publish(t, recreated())
+				h.awaitStatus(t, func(r report) bool { return r.Ready && len(r.Warnings) > 0 })
+				h.publish(t, recreatedNodeA())
 			}
 
-			h.notReadyFor(t, finding("invalid-conflist", h.conflist(), bad, "[10.244.1.0/24 fd00:1::/64]"))
+			outdated := finding{
+				Code: codes.InvalidConflist, Subject: h.conflist(),
+				Text: []string{bad, "[10.244.1.0/24 fd00:1::/64]"},
+			}
+			h.awaitFirstNotReady(t, outdated)
 			assert.FileExists(t, h.conflist(), "pods can be deleted")
 
 			h.publish(t, nodeA())
-			h.status(t, isReady)
+			h.awaitStatus(t, isReady)
 		})
 	}
 }
@@ -137,23 +143,23 @@ func TestTheConflistListsVersionsThatAllPluginsSpeak(t *testing.T) {
 
 	h.putPlugin(t, "portmap", `"0.4.0","1.0.0"`)
 	h.start(t, args...) // without a resync: only events start an update
-	h.status(t, isReady)
-	h.awaitConflist(t, `"1.1.0"`, false)
+	h.awaitStatus(t, isReady)
+	h.awaitConflistWithout(t, `"1.1.0"`)
 	assert.Contains(t, h.log(), `plugin \"portmap\" speaks no CNI 1.1.0`)
 
 	h.putPlugin(t, "portmap", `"0.4.0","1.0.0","1.1.0"`)
-	h.awaitConflist(t, `"1.1.0"`, true)
+	h.awaitConflistWith(t, `"1.1.0"`)
 
 	require.NoError(t, os.Remove(h.path("bin", "portmap")))
-	h.awaitConflist(t, `"1.1.0"`, false)
+	h.awaitConflistWithout(t, `"1.1.0"`)
 	h.stop(t)
 
 	h.installConflist(t, append(args, "-pod-cidrs", "10.244.1.0/24")...)
-	h.awaitConflist(t, `"1.1.0"`, false)
+	h.awaitConflistWithout(t, `"1.1.0"`)
 
 	h.putPlugin(t, "portmap", `"1.0.0","1.1.0"`)
 	h.installConflist(t, append(args, "-pod-cidrs", "10.244.1.0/24", "-disable-gc")...)
-	h.awaitConflist(t, `"1.1.0"`, true)
+	h.awaitConflistWith(t, `"1.1.0"`)
 	content := readText(t, h.conflist())
 	assert.Contains(t, content, `"disableGC": true`)
 }
@@ -163,13 +169,13 @@ func TestWithoutADirectoryOfPluginsOthersCountAsOld(t *testing.T) {
 	t.Parallel()
 	h := newHost(t, nodeA())
 	h.start(t, "-disable-gc")
-	h.awaitConflist(t, `"1.1.0"`, true)
-	h.awaitConflist(t, `"1.0.0"`, true)
+	h.awaitConflistWith(t, `"1.1.0"`)
+	h.awaitConflistWith(t, `"1.0.0"`)
 	h.stop(t)
 
 	h.put(t, "template", templateWith(`{"type":"portmap"}`))
 	h.start(t, "-conflist-template", h.path("template"))
-	h.awaitConflist(t, `"1.1.0"`, false)
+	h.awaitConflistWithout(t, `"1.1.0"`)
 }
 
 // A port of the host leads to a pod, without foreign plugins and without a template.

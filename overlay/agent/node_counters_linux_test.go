@@ -30,8 +30,8 @@ func uncountedDrops(ruleset string) (uncounted, tables []string) {
 	return uncounted, slices.Compact(tables)
 }
 
-// requireCountedDrops waits until the tables drop packets, and no rule of the host does so without a counter.
-func (h *host) requireCountedDrops(t *testing.T, tables ...string) {
+// awaitCountedDrops waits until the tables drop packets, and no rule of the host does so without a counter.
+func (h *host) awaitCountedDrops(t *testing.T, tables ...string) {
 	t.Helper()
 	require.EventuallyWithT(t, func(c *assert.CollectT) {
 		ruleset, err := h.ns.Command(t.Context(), "nft", "list", "ruleset").Output()
@@ -59,7 +59,7 @@ func TestEveryDropHasACounter(t *testing.T) {
 	} {
 		t.Run(c.plugin, func(t *testing.T) {
 			t.Parallel()
-			r := newClusterRig(t)
+			r := newClusterPolicyRig(t)
 			r.put(t, "template", fmt.Sprintf(template, c.plugin, c.keys, r.path("leases")))
 			r.runWithPolicies("-conflist-template", r.path("template"), "-network-policy-own-node",
 				"-network-policy-log", "-network-policy-audit-namespaces=new")
@@ -67,7 +67,7 @@ func TestEveryDropHasACounter(t *testing.T) {
 			db := r.newPod(t, "db").named("shop/db")
 			db.mapPort(8080, 80)
 			require.NoError(t, db.add(t))
-			r.requireCountedDrops(t,
+			r.awaitCountedDrops(t,
 				append(c.tables, "inet cnikit_overlay_cnikit", "inet cnikit_policy_cnikit", "inet cnikit_hostports")...)
 		})
 	}
@@ -75,7 +75,7 @@ func TestEveryDropHasACounter(t *testing.T) {
 		t.Parallel()
 		c := newWireGuardCluster(t)
 		c.publishKeys(t)
-		c.up(t, "-backend=wireguard")
-		c.hosts[0].requireCountedDrops(t, "inet cnikit_wireguard_cnikit")
+		c.start(t, "-backend=wireguard")
+		c.hosts[0].awaitCountedDrops(t, "inet cnikit_wireguard_cnikit")
 	})
 }

@@ -10,13 +10,15 @@ import (
 	"time"
 
 	"github.com/stretchr/testify/require"
+
+	"github.com/cnikit/cnikit/internal/codes"
 )
 
 // Each case damages node a, whose agent has no resync, while the pods of b and c talk. The agent
 // repairs the damage or names it, and leaves foreign state alone.
 func TestDamageIsRepairedOrReported(t *testing.T) {
 	t.Parallel()
-	c := newCluster(t, 3).up(t)
+	c := newCluster(t, 3).start(t)
 	a := c.hosts[0]
 	run := func(commands string) {
 		for command := range strings.SplitSeq(commands, "; ") {
@@ -57,7 +59,7 @@ func TestDamageIsRepairedOrReported(t *testing.T) {
 			require.NoError(t, a.agent.Process.Signal(syscall.SIGCONT))
 
 			began := time.Now()
-			a.logsAfter(t, before, tc.logged)
+			a.awaitLogAfter(t, before, tc.logged)
 			t.Logf("%s: logged after %v", tc.damage, time.Since(began).Round(time.Millisecond))
 
 			if tc.undo == "join" {
@@ -67,12 +69,12 @@ func TestDamageIsRepairedOrReported(t *testing.T) {
 			} else if tc.undo != "" {
 				run(tc.undo)
 			}
-			a.status(t, func(r report) bool { return isSettled(r) && len(r.Warnings) == 0 && r.MTU == 1450 })
+			a.awaitStatus(t, func(r report) bool { return isSettled(r) && len(r.Warnings) == 0 && r.MTU == 1450 })
 			c.requireMesh(t)
 		})
 
-		a.shows(t, "nft list tables", "cnikit_overlay_cnikit", 1)
-		a.shows(t, "ip route", "198.51.100.0/24 dev other", 1)
+		a.awaitOutput(t, "nft list tables", "cnikit_overlay_cnikit", 1)
+		a.awaitOutput(t, "ip route", "198.51.100.0/24 dev other", 1)
 	}
 
 	requireNoLoss(t, c.pods[1], c.pods[2], func() {
@@ -92,21 +94,22 @@ func TestAFullDiskIsAWarning(t *testing.T) {
 
 	h.publish(t, nodeA())
 	h.start(t, flags...)
-	h.status(t, isSettled)
+	h.awaitStatus(t, isSettled)
 	h.stop(t)
 	require.ErrorIs(t, os.WriteFile(disk+"/filler", make([]byte, 64<<10), 0o600), syscall.ENOSPC)
 
 	h.publish(t, nodeA(), nodeB())
 	h.start(t, append(flags, "-mtu=1400")...)
 	full := syscall.ENOSPC.Error()
-	h.warned(t, finding("target-failing", "conflist", full), finding("cache-error", "", full))
-	h.routes(t, nodeB().PodCIDRs, nil)
-	h.shows(t, conflist, `"mtu": 1450`, 1)
+	h.awaitOnlyFindings(t, finding{Code: codes.TargetFailing, Subject: "conflist", Text: []string{full}},
+		finding{Code: codes.CacheError, Text: []string{full}})
+	h.awaitRoutes(t, routes{present: nodeB().PodCIDRs})
+	h.awaitOutput(t, conflist, `"mtu": 1450`, 1)
 
 	require.NoError(t, os.Remove(disk+"/filler"))
 	h.publish(t, nodeA())
-	h.unwarned(t)
-	h.shows(t, conflist, `"mtu": 1400`, 1)
+	h.awaitNoFindings(t)
+	h.awaitOutput(t, conflist, `"mtu": 1400`, 1)
 }
 
 func TestPodCIDRsAreSwappedWhileDeletesAreHeld(t *testing.T) {
@@ -116,7 +119,7 @@ func TestPodCIDRsAreSwappedWhileDeletesAreHeld(t *testing.T) {
 	a := c.hosts[0]
 	a.publish(t, c.nodes...)
 	a.startWithLongTimeouts(t)
-	c.up(t)
+	c.start(t)
 
 	swapped := slices.Clone(c.nodes[:4])
 	swapped[1].PodCIDRs, swapped[2].PodCIDRs = swapped[2].PodCIDRs, swapped[1].PodCIDRs
@@ -124,17 +127,17 @@ func TestPodCIDRsAreSwappedWhileDeletesAreHeld(t *testing.T) {
 		for i, h := range c.hosts[1:3] {
 			require.NoError(t, c.pods[i+1].del(t))
 			h.publish(t, swapped...)
-			fileShows(t, h.conflist(), swapped[i+1].PodCIDRs[0], 1)
+			awaitFileText(t, h.conflist(), swapped[i+1].PodCIDRs[0], 1)
 			require.NoError(t, c.pods[i+1].add(t))
 		}
 
 		held := func(r report) bool { return len(r.Targets["vxlan routes"].Held) == 40 }
 		a.publish(t, c.nodes[:4]...)
-		a.status(t, held)
+		a.awaitStatus(t, held)
 		a.publish(t, swapped...)
 		for _, ip := range slices.Concat(c.pods[1].ips, c.pods[2].ips) {
-			c.pods[0].await(t, ip)
+			c.pods[0].awaitReply(t, ip)
 		}
-		a.status(t, held)
+		a.awaitStatus(t, held)
 	})
 }

@@ -9,6 +9,7 @@ import (
 	"github.com/stretchr/testify/require"
 
 	"github.com/cnikit/cnikit/cni/cnitest"
+	"github.com/cnikit/cnikit/internal/codes"
 )
 
 func TestAHostWithTheSysctlsOfKind(t *testing.T) {
@@ -16,19 +17,19 @@ func TestAHostWithTheSysctlsOfKind(t *testing.T) {
 	c := newCluster(t, 2)
 	h := c.hosts[0]
 	h.do(t, "sysctl net.ipv4.conf.all.rp_filter=1 net.ipv4.conf.eth0.rp_filter=1 net.bridge.bridge-nf-call-iptables=0")
-	client := c.up(t, "-plugin=auto", "-keep-source=10.0.0.0/8").pods[0]
+	client := c.start(t, "-plugin=auto", "-keep-source=10.0.0.0/8").pods[0]
 
 	server := h.runPod(t, "server")
 	h.do(t, "iptables -t nat -A PREROUTING -d 10.96.0.1 -p tcp -j DNAT --to-destination "+server.endpoint())
-	connect(t, client, server, "10.96.0.1:80").trips(t, 1)
+	connect(t, client, server, "10.96.0.1:80").roundTrip(t, 1)
 	require.Equal(t, "0\n", h.do(t, "sysctl -n net.bridge.bridge-nf-call-iptables"))
 
 	h.awaitSocket(t)
 	h.check(t, exitOK)
-	h.unwarned(t)
+	h.awaitNoFindings(t)
 
 	h.do(t, "ip link set cni0 type bridge nf_call_iptables 0") // as an earlier release has left it
-	h.shows(t, "ip -d link show cni0", "nf_call_iptables 1", 1)
+	h.awaitOutput(t, "ip -d link show cni0", "nf_call_iptables 1", 1)
 }
 
 func TestAHealthyStartIsQuiet(t *testing.T) {
@@ -41,8 +42,8 @@ func TestAHealthyStartIsQuiet(t *testing.T) {
 	api := newShopAPI(t, h)
 	h.startOn(t, api, h.pluginFlags(t, "-network-policy", "-plugin=auto", "-data-dir", onDisk,
 		"-conflist-template", h.path("absent"))...)
-	h.serves(t, strictProbe, "200 OK")
-	h.status(t, isSettled)
+	h.awaitPage(t, strictProbe, "200 OK")
+	h.awaitStatus(t, isSettled)
 
 	log := h.log()
 	t.Log(log)
@@ -66,19 +67,19 @@ func TestANewNodeWithoutBridgeNetfilterUsesPTP(t *testing.T) {
 	h := newHost(t)
 	api := newShopAPI(t, h)
 	h.startWithoutBridgeNetfilter(t, api, "-plugin=auto")
-	h.serves(t, strictProbe, "200 OK")
+	h.awaitPage(t, strictProbe, "200 OK")
 
-	require.Regexp(t, "ptp.*br_netfilter", h.status(t, isSettled).Notes)
-	requireFinding(t, h.status(t, isSettled).NoteFindings, finding("plugin-choice", "ptp"))
+	require.Regexp(t, "ptp.*br_netfilter", h.awaitStatus(t, isSettled).Notes)
+	requireFinding(t, h.awaitStatus(t, isSettled).NoteFindings, finding{Code: codes.PluginChoice, Subject: "ptp"})
 
 	other, web, db := h.addAsKubelet(t, "other"), h.addAsKubelet(t, "web"), h.addAsKubelet(t, "db")
 	web.reach(t, db.ips[0])
 	other.requireCutOff(t, db.ips[0], "by its policy")
-	h.unwarned(t)
+	h.awaitNoFindings(t)
 
 	h.stop(t)
 	h.startOn(t, api, "-plugin=auto") // the module was loaded meanwhile
-	h.serves(t, strictProbe, "200 OK")
+	h.awaitPage(t, strictProbe, "200 OK")
 	require.Contains(t, readText(t, h.conflist()), "cnikit-ptp")
 }
 
@@ -86,20 +87,21 @@ func TestABridgeWithoutBridgeNetfilterIsReported(t *testing.T) {
 	t.Parallel()
 	h := newHost(t)
 	h.startWithoutBridgeNetfilter(t, newShopAPI(t, h), "-plugin=bridge")
-	h.stopsRollout(t, finding("br-netfilter-missing", "br_netfilter", "modprobe br_netfilter"))
-	h.warned(t, finding("br-netfilter-missing", "br_netfilter"))
+	missing := finding{Code: codes.BrNetfilterMissing, Subject: "br_netfilter", Text: []string{"modprobe br_netfilter"}}
+	h.awaitBlocker(t, missing)
+	h.awaitOnlyFindings(t, finding{Code: codes.BrNetfilterMissing, Subject: "br_netfilter"})
 }
 
 func TestCheckPassesDespiteAFaultThatCostsNoTraffic(t *testing.T) {
 	t.Parallel()
 	h := newHost(t, nodeA())
 	h.start(t, "-cache-file=/proc/absent/topology")
-	h.status(t, isSettled)
+	h.awaitStatus(t, isSettled)
 
-	unwritable := finding("cache-error", "/proc/absent/topology")
-	h.warned(t, unwritable)
+	unwritable := finding{Code: codes.CacheError, Subject: "/proc/absent/topology"}
+	h.awaitOnlyFindings(t, unwritable)
 	h.awaitSocket(t)
 	r := h.check(t, exitOK)
-	r.has(t, "note", "agent", unwritable)
-	r.has(t, "ok", "agent", cause{})
+	r.require(t, "note", "agent", unwritable)
+	r.require(t, "ok", "agent", finding{})
 }

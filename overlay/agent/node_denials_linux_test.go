@@ -17,9 +17,9 @@ func TestDenialsAreInMetricsAndLog(t *testing.T) {
 	api := newShopAPI(t, h)
 	start := func(flag string, listeners int) {
 		h.startOn(t, api, h.pluginFlags(t, "-network-policy", flag)...)
-		h.logs(t, "logging denied packets", listeners)
-		h.serves(t, "/metrics", "cnikit_policy_listed 1")
-		h.status(t, policiesHold)
+		h.awaitLog(t, "logging denied packets", listeners)
+		h.awaitPage(t, "/metrics", "cnikit_policy_listed 1")
+		h.awaitStatus(t, policiesHold)
 	}
 
 	const series = `_packets_total{direction="ingress",pod_namespace="shop"} `
@@ -30,26 +30,26 @@ func TestDenialsAreInMetricsAndLog(t *testing.T) {
 			message, other.ips[0], db.ips[0], port)
 	}
 
-	h.serves(t, "/metrics", "cnikit_policy_denied"+series+"0\n")
+	h.awaitPage(t, "/metrics", "cnikit_policy_denied"+series+"0\n")
 	sendDatagram(t, other.ns, netip.AddrPortFrom(db.ips[0], 5432), []byte{0})
-	require.NotContains(t, h.serves(t, "/metrics", "cnikit_policy_denied"+series+"1\n"), "cnikit_policy_audit")
-	h.logs(t, line("packet denied", 5432), 1)
+	require.NotContains(t, h.awaitPage(t, "/metrics", "cnikit_policy_denied"+series+"1\n"), "cnikit_policy_audit")
+	h.awaitLog(t, line("packet denied", 5432), 1)
 	h.stop(t)
 
 	start("-network-policy-audit-namespaces=shop,new", 2)
-	h.serves(t, "/metrics", "cnikit_policy_audited"+series+"0\n", `cnikit_policy_audit_mode{pod_namespace="shop"} 1`)
+	h.awaitPage(t, "/metrics", "cnikit_policy_audited"+series+"0\n", `cnikit_policy_audit_mode{pod_namespace="shop"} 1`)
 	sendDatagram(t, other.ns, netip.AddrPortFrom(db.ips[0], 5433), []byte{0})
-	h.serves(t, "/metrics", "cnikit_policy_audited"+series+"1\n", "cnikit_policy_denied"+series+"1\n")
-	h.logs(t, line("packet would be denied", 5433), 1)
+	h.awaitPage(t, "/metrics", "cnikit_policy_audited"+series+"1\n", "cnikit_policy_denied"+series+"1\n")
+	h.awaitLog(t, line("packet would be denied", 5433), 1)
 	other.reach(t, db.ips[1])
 
 	h.awaitSocket(t)
-	require.Regexp(t, `note: audit mode: .* namespaces new, shop \[policy-audit\]\n`, h.cli(t, 0, "status"))
+	require.Regexp(t, `note: audit mode: .* namespaces new, shop \[policy-audit\]\n`, h.runCommand(t, exitOK, "status"))
 	h.stop(t)
 
 	api.forbidPolicies() // audit mode ends without the lists
 	h.startOn(t, api, "-network-policy")
-	h.shows(t, "nft list set inet cnikit_policy_cnikit unenforced_ingress_v6", "elements", 0)
+	h.awaitOutput(t, "nft list set inet cnikit_policy_cnikit unenforced_ingress_v6", "elements", 0)
 	other.requireCutOff(t, db.ips[1], "after audit mode")
 }
 
@@ -59,15 +59,15 @@ func testTakeOverOfPolicies(t *testing.T, old release) {
 	h, this := newHost(t), thisRelease(t)
 	api := newShopAPI(t, h)
 	start := func(r release, flags ...string) {
-		agent := h.command(t, slices.Concat([]string{"run"}, h.flags, flags, []string{
+		agent := h.prepare(t, slices.Concat([]string{"run"}, h.flags, flags, []string{
 			"-source=kube", "-kubeconfig", api.endpoint.Kubeconfig(), "-network-policy", "-serve=notices",
 			"-bin-dir", h.path("bin"), "-executables", r.plugins,
 		})...)
 		logged := len(h.log())
 		agent.Path = r.agent
 		h.launch(t, agent)
-		h.logsAfter(t, logged, `target="policy rules" converged=true`)
-		h.status(t, policiesHold)
+		h.awaitLogAfter(t, logged, `target="policy rules" converged=true`)
+		h.awaitStatus(t, policiesHold)
 	}
 
 	start(old)
@@ -81,11 +81,11 @@ func testTakeOverOfPolicies(t *testing.T, old release) {
 		h.stop(t)
 		if r == old {
 			start(r)
-			h.shows(t, "nft list table inet cnikit_policy_cnikit", "log group", 0)
-			h.shows(t, "nft list table inet cnikit_policy_cnikit", "count and log", 0)
+			h.awaitOutput(t, "nft list table inet cnikit_policy_cnikit", "log group", 0)
+			h.awaitOutput(t, "nft list table inet cnikit_policy_cnikit", "count and log", 0)
 		} else {
 			start(r, "-log-level=debug", "-network-policy-log", "-network-policy-audit-namespaces=new")
-			h.shows(t, "nft list set inet cnikit_policy_cnikit logged_denied_ingress_v4", "elements", 1)
+			h.awaitOutput(t, "nft list set inet cnikit_policy_cnikit logged_denied_ingress_v4", "elements", 1)
 		}
 		web.reach(t, db.ips[0])
 		other.requireCutOff(t, db.ips[1], r.agent)

@@ -1,6 +1,10 @@
 package agent_test
 
-import "testing"
+import (
+	"testing"
+
+	"github.com/cnikit/cnikit/internal/codes"
+)
 
 func TestANodeThatDialsOutNeedsNoOpenPort(t *testing.T) {
 	long(t)
@@ -9,20 +13,20 @@ func TestANodeThatDialsOutNeedsNoOpenPort(t *testing.T) {
 	c.nodes[1].Addresses, c.nodes[1].Private = nil, c.nodes[1].Addresses[:1]
 	b.do(t, "iptables -A INPUT -m conntrack --ctstate ESTABLISHED -j ACCEPT", "iptables -A INPUT -i eth0 -j DROP")
 	c.publishKeys(t)
-	c.up(t, "-backend=wireguard")
+	c.start(t, "-backend=wireguard")
 
 	b.awaitSocket(t)
-	b.unwarned(t)
-	b.check(t, exitOK).has(t, "ok", "firewall", cause{})
+	b.awaitNoFindings(t)
+	b.check(t, exitOK).require(t, "ok", "firewall", finding{})
 
-	closed := finding("firewall-drops-tunnel", "", "51820")
+	closed := finding{Code: codes.FirewallDropsTunnel, Text: []string{"51820"}}
 	b.do(t, "iptables -I INPUT -p udp -j DROP")
-	b.check(t, exitFindings).has(t, "fail", "firewall", closed)
+	b.check(t, exitFindings).require(t, "fail", "firewall", closed)
 	b.do(t, "iptables -D INPUT 1")
 
 	// A node of its own site dials it, and no keepalives hold the firewall open.
 	c.nodes[0].Site, c.nodes[1].Site = "east", "east"
 	c.nodes[0].Addresses, c.nodes[0].Private = nil, c.nodes[0].Addresses[:1]
 	c.publish(t)
-	b.check(t, exitFindings).has(t, "fail", "firewall", closed)
+	b.check(t, exitFindings).require(t, "fail", "firewall", closed)
 }

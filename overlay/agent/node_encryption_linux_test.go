@@ -13,6 +13,7 @@ import (
 	"github.com/stretchr/testify/require"
 
 	"github.com/cnikit/cnikit/cni/cnitest"
+	"github.com/cnikit/cnikit/internal/codes"
 	"github.com/cnikit/cnikit/internal/test/testenv"
 	"github.com/cnikit/cnikit/overlay/wireguard"
 )
@@ -55,8 +56,8 @@ func newWireGuardClusterWithoutRanges(t *testing.T) *cluster {
 	return c
 }
 
-// keyCommand runs public-key or rotate-key, and returns the printed key.
-func (h *host) keyCommand(t *testing.T, args ...string) string {
+// runKeyCommand runs public-key or rotate-key, and returns the printed key.
+func (h *host) runKeyCommand(t *testing.T, args ...string) string {
 	t.Helper()
 	code, stdout, stderr := execute(t, append(args, "-wireguard-key-file", h.keyFile())...)
 	require.Zero(t, code, stderr)
@@ -65,7 +66,7 @@ func (h *host) keyCommand(t *testing.T, args ...string) string {
 
 func (c *cluster) publishKeys(t *testing.T) {
 	for i, h := range c.hosts {
-		c.publishKey(t, i, h.keyCommand(t, "public-key"))
+		c.publishKey(t, i, h.runKeyCommand(t, "public-key"))
 	}
 }
 
@@ -86,8 +87,8 @@ func (c *cluster) sendsUnencrypted(t *testing.T) bool {
 	return bytes.Contains(tap.end(), secret)
 }
 
-// checkPasses repeats the command check until it does not find a fault.
-func (h *host) checkPasses(t *testing.T) {
+// awaitCleanCheck repeats the command check until it does not find a fault.
+func (h *host) awaitCleanCheck(t *testing.T) {
 	t.Helper()
 	for began := time.Now(); ; time.Sleep(10 * step) {
 		out, err := h.ns.Command(t.Context(), agentProgram(t), "check", "-status-file", h.statusFile()).CombinedOutput()
@@ -105,7 +106,7 @@ func requireTooLarge(t *testing.T, from, to *pod, size int) {
 	for _, ip := range to.ips {
 		_, err := from.ns.Ping(t.Context(), cnitest.Ping{To: ip, Size: size, DontFragment: true})
 		require.Error(t, err)
-		sender.shows(t, "ip route get "+ip.String(), " mtu ", 1)
+		sender.awaitOutput(t, "ip route get "+ip.String(), " mtu ", 1)
 	}
 	sender.do(t, "ip -4 route flush cache")
 	sender.do(t, "ip -6 route flush cache")
@@ -119,12 +120,12 @@ func TestANodeThatEncryptsAloneWarns(t *testing.T) {
 	b.start(t)
 	a.start(t, "-backend=wireguard", "-also-receive=vxlan")
 
-	silence := finding("wireguard-no-handshake", "", "51820")
-	a.awaitWarning(t, silence, true)
-	a.check(t, exitFindings).has(t, "fail", "peers", finding("", "b", "encrypted tunnel"))
+	silence := finding{Code: codes.WireGuardNoHandshake, Text: []string{"51820"}}
+	a.awaitFinding(t, silence)
+	a.check(t, exitFindings).require(t, "fail", "peers", finding{Subject: "b", Text: []string{"encrypted tunnel"}})
 
 	b.restart(t, "-also-receive=wireguard")
-	a.awaitWarning(t, silence, false)
+	a.awaitNoFinding(t, silence)
 }
 
 func TestCheckFindsAClosedPortBeforeTheChange(t *testing.T) {
@@ -132,8 +133,9 @@ func TestCheckFindsAClosedPortBeforeTheChange(t *testing.T) {
 	c := newWireGuardCluster(t)
 	c.publishKeys(t)
 	c.hosts[1].do(t, "iptables -I INPUT -p udp --dport 51820 -j DROP")
-	c.up(t, "-also-receive=wireguard")
-	c.hosts[1].check(t, exitFindings).has(t, "fail", "options", finding("wireguard-no-handshake", "a", "1 of 1", "51820"))
+	c.start(t, "-also-receive=wireguard")
+	silent := finding{Code: codes.WireGuardNoHandshake, Subject: "a", Text: []string{"1 of 1", "51820"}}
+	c.hosts[1].check(t, exitFindings).require(t, "fail", "options", silent)
 }
 
 func TestWireGuardAgent(t *testing.T) {
@@ -142,22 +144,23 @@ func TestWireGuardAgent(t *testing.T) {
 	a, b := c.hosts[0], c.hosts[1]
 	bare := a.do(t, "ip -br link", "ip route", "nft list tables")
 	c.publishKeys(t)
-	c.up(t, "-backend=wireguard")
+	c.start(t, "-backend=wireguard")
 
 	requireMTU(t, 1440, c.pods...)
 	require.False(t, c.sendsUnencrypted(t))
 	require.Equal(t, c.pods[0].ips[0], deliver(t, c.pods[0].ns, c.pods[1].ns, c.pods[1].ips[0], []byte("kept")))
 	require.Equal(t, "192.0.2.1", deliver(t, c.pods[0].ns, b.ns, netip.MustParseAddr("192.0.2.2"), []byte("x")).String())
 
-	a.checkPasses(t)
-	require.Contains(t, a.cli(t, exitOK, "plan"), "nothing to do")
-	status := a.cli(t, exitOK, "status")
+	a.awaitCleanCheck(t)
+	require.Contains(t, a.runCommand(t, exitOK, "plan"), "nothing to do")
+	status := a.runCommand(t, exitOK, "status")
 	require.Regexp(t, `a +wireguard +- +\S{43}= +-\n`, status)
 	require.Regexp(t, `b +\S{43}= +192\.0\.2\.2:51820 +\d\S*s +[1-9]\d* +[1-9]`, status)
 	outputs := []string{
-		status, a.cli(t, exitOK, "status", "-json"), a.cli(t, exitOK, "check"), a.log(), readText(t, a.statusFile()),
-		a.cli(t, exitFindings, "plan", "-wireguard-port=51821"),
-		a.serves(t, "/metrics", `cnikit_agent_tunnel_info{also_receive="",backend="wireguard"} 1`,
+		status, a.runCommand(t, exitOK, "status", "-json"), a.runCommand(t, exitOK, "check"),
+		a.log(), readText(t, a.statusFile()),
+		a.runCommand(t, exitFindings, "plan", "-wireguard-port=51821"),
+		a.awaitPage(t, "/metrics", `cnikit_agent_tunnel_info{also_receive="",backend="wireguard"} 1`,
 			`cnikit_wireguard_peers{state="connected"} 1`, `cnikit_wireguard_peers{state="no_handshake"} 0`,
 			"cnikit_wireguard_rotation_pending 0", "cnikit_wireguard_oldest_handshake_age_seconds "),
 	}
@@ -167,7 +170,8 @@ func TestWireGuardAgent(t *testing.T) {
 
 	require.NoError(t, c.pods[0].del(t))
 	a.stop(t)
-	flags := []string{"-wireguard-key-file", a.keyFile(), "-bin-dir=", "-wireguard-device", a.status(t, isReady).Device}
+	flags := []string{"-wireguard-key-file", a.keyFile(), "-bin-dir=",
+		"-wireguard-device", a.awaitStatus(t, isReady).Device}
 	require.Contains(t, a.uninstall(t, exitOK, flags...), "removed interface "+flags[4])
 	require.NoFileExists(t, a.keyFile())
 	require.Equal(t, bare, a.do(t, "ip -br link", "ip route", "nft list tables"))
@@ -176,9 +180,9 @@ func TestWireGuardAgent(t *testing.T) {
 // requireRotation replaces the key of the first host under traffic, and prints the gap.
 func (c *cluster) requireRotation(t *testing.T) {
 	a := c.hosts[0]
-	old, next := a.keyCommand(t, "public-key"), a.keyCommand(t, "rotate-key", "-wait=0")
+	old, next := a.runKeyCommand(t, "public-key"), a.runKeyCommand(t, "rotate-key", "-wait=0")
 	require.NotEqual(t, old, next)
-	a.warned(t, finding("backend-data-unpublished", "", next))
+	a.awaitOnlyFindings(t, finding{Code: codes.BackendDataUnpublished, Text: []string{next}})
 
 	code, stdout, stderr := execute(t, "rotate-key", "-wait=100ms", "-wireguard-key-file", a.keyFile())
 	require.Equal(t, []any{exitFailed, next + "\n"}, []any{code, stdout})
@@ -198,13 +202,13 @@ func (c *cluster) requireRotation(t *testing.T) {
 
 	answers()
 	c.publishKey(t, 0, next)
-	a.status(t, func(r report) bool { return r.Features["tunnel"].(map[string]any)["publicKey"] == next })
-	c.hosts[1].shows(t, agentProgram(t)+" status -status-file "+c.hosts[1].statusFile(), next, 1)
+	a.awaitStatus(t, func(r report) bool { return r.Features["tunnel"].(map[string]any)["publicKey"] == next })
+	c.hosts[1].awaitOutput(t, agentProgram(t)+" status -status-file "+c.hosts[1].statusFile(), next, 1)
 	answers()
 	stop()
 	t.Log("during the rotation:", <-ended)
 
-	a.unwarned(t)
+	a.awaitNoFindings(t)
 	require.False(t, c.sendsUnencrypted(t))
 }
 
@@ -214,18 +218,18 @@ func TestWireGuardWithoutTheSteps(t *testing.T) {
 	c := newCluster(t, 2)
 	a := c.hosts[0]
 	a.flags = append(a.flags, "-wireguard-key-file", a.keyFile())
-	c.up(t)
+	c.start(t)
 
 	a.kill(t)
 	a.start(t, "-backend=wireguard")
 	if a.hasWireGuard(t) {
-		a.status(t, func(r report) bool { return len(r.Problems) == 1 && r.Problems[0].Kind == wireguard.NoKey })
+		a.awaitStatus(t, func(r report) bool { return len(r.Problems) == 1 && r.Problems[0].Kind == wireguard.NoKey })
 	} else {
-		unavailable := finding("wireguard-unavailable", "", "modprobe wireguard")
-		a.awaitReason(t, unavailable)
-		a.check(t, exitFindings).has(t, "fail", "tunnel", unavailable)
+		unavailable := finding{Code: codes.WireGuardUnavailable, Text: []string{"modprobe wireguard"}}
+		a.awaitNotReady(t, unavailable)
+		a.check(t, exitFindings).require(t, "fail", "tunnel", unavailable)
 	}
-	a.shows(t, "ip link show type vxlan", "cnikit.5000", 0)
+	a.awaitOutput(t, "ip link show type vxlan", "cnikit.5000", 0)
 	c.pods[0].requireCutOff(t, c.pods[1].ips[0], "the other node only has VXLAN")
 
 	a.restart(t)

@@ -18,9 +18,10 @@ import (
 	"github.com/cnikit/cnikit/datapath/attach"
 	"github.com/cnikit/cnikit/datapath/extension"
 	"github.com/cnikit/cnikit/datapath/extension/extensiontest"
+	"github.com/cnikit/cnikit/internal/codes"
 )
 
-func emptyCgroup(t *testing.T) string {
+func newCgroup(t *testing.T) string {
 	mounts, err := os.ReadFile("/proc/self/mounts")
 	require.NoError(t, err)
 	dir, err := "", errors.New("cgroup2 is not mounted")
@@ -42,11 +43,18 @@ type hookedPlace struct {
 	Extensions     map[string]extension.UseState
 }
 
-// hooked waits until the places have the hooks of the extension "guard", in a state and at least a generation.
-func (h *host) hooked(t *testing.T, state extension.UseState,
+// awaitHooks waits until the extension "guard" has a state at the named places, and returns all places.
+func (h *host) awaitHooks(t *testing.T, state extension.UseState, names ...string) map[string]hookedPlace {
+	t.Helper()
+	return h.awaitHookGeneration(t, state, 1, names...)
+}
+
+// awaitHookGeneration is like awaitHooks, but also waits until the places have reached a generation.
+func (h *host) awaitHookGeneration(t *testing.T, state extension.UseState,
 	generation int, names ...string,
 ) (places map[string]hookedPlace) {
-	h.status(t, func(r report) bool {
+	t.Helper()
+	h.awaitStatus(t, func(r report) bool {
 		text, _ := json.Marshal(r.Features["extensions"])
 		all := json.Unmarshal(text, &places) == nil && r.Ready
 		for _, name := range names {
@@ -64,19 +72,19 @@ func TestHostsExtensions(t *testing.T) {
 	plain := h.pluginFlags(t)
 	flags := append([]string{
 		"-extensions=directory", "-extension-dir", h.path("x"), "-extension-policy=Always",
-		"-extension-link", "-bpf-dir", root, "-extension-points=pod,overlay,device,xdp", "-extension-cgroup", emptyCgroup(t),
+		"-extension-link", "-bpf-dir", root, "-extension-points=pod,overlay,device,xdp", "-extension-cgroup", newCgroup(t),
 	}, plain...)
 	socket := h.path("x", "guard", extension.SocketName)
 	meter := &extensiontest.Extension{}
 	extensiontest.Start(t, socket, meter.Serve)
 
 	h.start(t, flags...)
-	require.Equal(t, "eth0", h.hooked(t, extension.Attached, 1, "overlay", "device", "xdp", "socket")["xdp"].Interface)
+	require.Equal(t, "eth0", h.awaitHooks(t, extension.Attached, "overlay", "device", "xdp", "socket")["xdp"].Interface)
 	require.Eventually(t, func() bool { return h.runtimeStatus(t) == nil }, patience, step)
 
 	web, client := h.addPod(t, "web"), h.newPod(t, "client").named("shop/client-0")
 	require.NoError(t, errors.Join(web.check(t), client.add(t)))
-	place := h.hooked(t, extension.Attached, 1, "pod/client/eth0")["pod/client/eth0"]
+	place := h.awaitHooks(t, extension.Attached, "pod/client/eth0")["pod/client/eth0"]
 	require.Equal(t, []string{"shop/client-0", netif.HostName("client", "eth0")}, []string{place.Pod, place.Interface})
 
 	runs := meter.Runs()
@@ -84,16 +92,16 @@ func TestHostsExtensions(t *testing.T) {
 	require.GreaterOrEqual(t, meter.Runs(), runs+4)
 
 	h.do(t, "ip link del cnikit.5000")
-	h.hooked(t, extension.Attached, 2, "overlay")
+	h.awaitHookGeneration(t, extension.Attached, 2, "overlay")
 
 	stop := extensiontest.Start(t, socket,
 		(&extensiontest.Extension{Deny: true, Hooks: []extension.Hook{{Entrypoint: "to_pod", Kind: datapath.Pre}}}).Serve)
-	h.hooked(t, extension.Attached, 2, "pod/web/eth0", "pod/client/eth0")
+	h.awaitHookGeneration(t, extension.Attached, 2, "pod/web/eth0", "pod/client/eth0")
 
 	stop()
 	h.kill(t)
 	h.start(t, flags...)
-	h.hooked(t, extension.Cached, 3, "pod/web/eth0", "pod/client/eth0")
+	h.awaitHookGeneration(t, extension.Cached, 3, "pod/web/eth0", "pod/client/eth0")
 	client.requireCutOff(t, web.ips[0], "the hook outlives both processes")
 
 	var refused *cni.Error
@@ -114,7 +122,7 @@ func TestHostsExtensions(t *testing.T) {
 func TestEntrypointsAreRepairedOrReported(t *testing.T) {
 	long(t)
 	h, bpffs := newHost(t), extensiontest.BPFFS(t)
-	flags := h.guarded(t, bpffs+"/agent", "-extension-points=pod", "-extension-policy=Always")
+	flags := h.prepareExtension(t, bpffs+"/agent", "-extension-points=pod", "-extension-policy=Always")
 	extensiontest.Start(t, h.path("x", "guard", extension.SocketName), (&extensiontest.Extension{
 		Deny: true, Uniform: true, Hooks: []extension.Hook{{Entrypoint: "to_pod", Kind: datapath.Pre}},
 	}).Serve)
@@ -124,7 +132,7 @@ func TestEntrypointsAreRepairedOrReported(t *testing.T) {
 	web := h.newPod(t, "web")
 	require.NoError(t, errors.Join(web.add(t), web.check(t)))
 
-	index := h.index(t, netif.HostName("web", "eth0"))
+	index := h.linkIndex(t, netif.HostName("web", "eth0"))
 	toWeb := func(takeover ebpf.ProgramID) attach.Point {
 		if hasTCX(t) {
 			return attach.TCX{NetNS: h.ns.Path(), Interface: index, Egress: true, Takeover: takeover}
@@ -140,24 +148,28 @@ func TestEntrypointsAreRepairedOrReported(t *testing.T) {
 	first := running()
 
 	for i, damage := range []string{"rm -r %s/agent", "mount -t bpf bpf %s"} {
-		h.inAgent(t, fmt.Sprintf(damage, bpffs))
+		h.runInAgent(t, fmt.Sprintf(damage, bpffs))
 		next := h.newPod(t, fmt.Sprint("next", i))
 		require.NoError(t, next.add(t), damage)
 		next.requireCutOff(t, web.ips[0], damage)
-		h.inAgent(t, "timeout 60 sh -c 'until ls "+bpffs+"/agent/attachments/pod*web*/*-active; do sleep 0.2; done'")
+		h.runInAgent(t, "timeout 60 sh -c 'until ls "+bpffs+"/agent/attachments/pod*web*/*-active; do sleep 0.2; done'")
 		require.Equal(t, first, running(), damage)
 		require.NoError(t, errors.Join(web.check(t), next.ns.Remove())) // it ends without a DEL
 	}
-	h.serves(t, "/metrics", `cnikit_extension_attachments{state="ready"} 1`, "cnikit_extension_attachments_broken 0")
+	h.awaitPage(t, "/metrics", `cnikit_extension_attachments{state="ready"} 1`, "cnikit_extension_attachments_broken 0")
 	require.NotContains(t, h.log(), "cannot repair")
 
-	other := foreign(t, toWeb(first))
-	h.awaitWarning(t, finding("entrypoints-not-attached", "pod/web/eth0", fmt.Sprint("program ", running())), true)
-	h.serves(t, "/metrics", "cnikit_extension_attachments_broken 1")
+	other := attachForeign(t, toWeb(first))
+	taken := finding{
+		Code: codes.EntrypointsNotAttached, Subject: "pod/web/eth0",
+		Text: []string{fmt.Sprint("program ", running())},
+	}
+	h.awaitFinding(t, taken)
+	h.awaitPage(t, "/metrics", "cnikit_extension_attachments_broken 1")
 	require.ErrorContains(t, web.check(t), attach.ErrTaken.Error())
 
 	require.NoError(t, other.Close())
-	h.awaitWarning(t, finding("entrypoints-not-attached", ""), false)
+	h.awaitNoFinding(t, finding{Code: codes.EntrypointsNotAttached})
 	require.Equal(t, first, running())
 	require.NoError(t, web.check(t))
 }

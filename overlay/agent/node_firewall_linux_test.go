@@ -9,6 +9,7 @@ import (
 	"github.com/stretchr/testify/require"
 
 	"github.com/cnikit/cnikit/cni/cnitest"
+	"github.com/cnikit/cnikit/internal/codes"
 	"github.com/cnikit/cnikit/internal/test/testenv"
 )
 
@@ -31,32 +32,34 @@ func TestTheAgentBesideAFirewall(t *testing.T) {
 
 	start(a, "-track-tunnel=never")
 	start(b)
-	a.warned(t, finding("firewall-drops-pods", "", "-accept-forward"),
-		finding("firewall-drops-tunnel", "", "-track-tunnel=auto"))
+	a.awaitOnlyFindings(t, finding{Code: codes.FirewallDropsPods, Text: []string{"-accept-forward"}},
+		finding{Code: codes.FirewallDropsTunnel, Text: []string{"-track-tunnel=auto"}})
 	a.stop(t)
 
 	start(a, "-accept-forward")
-	a.unwarned(t)
-	b.status(t, isReady)
+	a.awaitNoFindings(t)
+	b.awaitStatus(t, isReady)
 	p, q := a.addPod(t, "p"), b.addPod(t, "q")
 	p.reach(t, q.ips[0])
-	a.serves(t, "/metrics", "cnikit_filter_tunnel_tracked 1", `cnikit_filter_dropped_packets_total{sender="unknown"} 0`)
+	a.awaitPage(t, "/metrics", "cnikit_filter_tunnel_tracked 1", `cnikit_filter_dropped_packets_total{sender="unknown"} 0`)
 
 	b.do(t, "ip address add 192.0.2.22/24 dev eth0")
 	b.stop(t)
 	b.do(t, "iptables -t nat -I POSTROUTING -o eth0 -j SNAT --to 192.0.2.22")
 	start(b, "-track-tunnel=always")
-	b.serves(t, "/metrics", "cnikit_filter_tunnel_tracked 1")
-	b.shows(t, "nft list ruleset", "notrack", 0)
+	b.awaitPage(t, "/metrics", "cnikit_filter_tunnel_tracked 1")
+	b.awaitOutput(t, "nft list ruleset", "notrack", 0)
 	q.requireCutOff(t, p.ips[0], "the source filter drops the translated address")
-	unknown := finding("unknown-tunnel-source", "", " 192.0.2.22;")
-	a.warned(t, unknown)
+	unknown := finding{Code: codes.UnknownTunnelSource, Text: []string{" 192.0.2.22;"}}
+	a.awaitOnlyFindings(t, unknown)
 
 	r := a.check(t, exitFindings)
-	r.has(t, "fail", "filter", unknown)
-	r.has(t, "note", "filter", finding("tunnel-drops", "", " 0 of pods"))
-	r.has(t, "note", "firewall", finding("firewall-opened", "chain FORWARD in the nftables table ip filter"))
-	requireFinding(t, a.warned(t, unknown).NoteFindings, finding("firewall-opened", "", "NodePorts"))
+	r.require(t, "fail", "filter", unknown)
+	r.require(t, "note", "filter", finding{Code: codes.TunnelDrops, Text: []string{" 0 of pods"}})
+	opened := finding{Code: codes.FirewallOpened, Subject: "chain FORWARD in the nftables table ip filter"}
+	r.require(t, "note", "firewall", opened)
+	exposed := finding{Code: codes.FirewallOpened, Text: []string{"NodePorts"}}
+	requireFinding(t, a.awaitOnlyFindings(t, unknown).NoteFindings, exposed)
 
 	require.NoError(t, p.del(t))
 	a.stop(t)
@@ -79,7 +82,8 @@ func TestTheFirstConflistWaitsForTheSourceFilter(t *testing.T) {
 	require.Eventually(t, func() bool { return h.do(t, "nft list tables") != "" }, patience, step)
 
 	h.start(t, "-resync", "50ms")
-	h.notReadyFor(t, finding("target-failing", "filter addresses"))
+	failing := finding{Code: codes.TargetFailing, Subject: "filter addresses"}
+	h.awaitFirstNotReady(t, failing)
 	require.NoFileExists(t, h.conflist())
 	h.stop(t)
 
@@ -87,7 +91,7 @@ func TestTheFirstConflistWaitsForTheSourceFilter(t *testing.T) {
 	h.stop(t)
 	require.NoError(t, os.Remove(h.statusFile()))
 	h.start(t, "-resync", "50ms")
-	h.awaitWarning(t, finding("target-failing", "filter addresses"), true) // a node with a conflist stays ready
+	h.awaitFinding(t, failing) // a node with a conflist stays ready
 
 	require.NoError(t, commands.Close())
 	require.NoError(t, owner.Wait())
@@ -101,7 +105,8 @@ func TestTrustingOnlyThePodRangeIsAFaultWithDirectRoutes(t *testing.T) {
 	h.do(t, "iptables -A FORWARD -m conntrack --ctstate ESTABLISHED -j ACCEPT",
 		"iptables -A FORWARD -s 10.244.0.0/16 -j ACCEPT", "iptables -A FORWARD -j REJECT")
 
-	h.check(t, exitOK, h.fileFlags()...).has(t, "note", "firewall", finding("firewall-drops-pods", "", "bound"))
+	advisory := finding{Code: codes.FirewallDropsPods, Text: []string{"bound"}}
+	h.check(t, exitOK, h.fileFlags()...).require(t, "note", "firewall", advisory)
 	direct := h.check(t, exitFindings, append(h.fileFlags(), "-direct=same-link")...)
-	direct.has(t, "fail", "firewall", finding("firewall-drops-pods", "", "NodePort"))
+	direct.require(t, "fail", "firewall", finding{Code: codes.FirewallDropsPods, Text: []string{"NodePort"}})
 }

@@ -12,6 +12,8 @@ import (
 
 	"github.com/stretchr/testify/assert"
 	"github.com/stretchr/testify/require"
+
+	"github.com/cnikit/cnikit/internal/codes"
 )
 
 // These tests build the state of flanneld by hand. TestFromFlannel in internal/test/e2e has the real one.
@@ -23,49 +25,60 @@ func (h *host) putFlannel(t *testing.T, conflist string) {
 	h.put(t, "net.d/10-flannel.conflist", strings.ReplaceAll(conflist, "LEASES", h.path("leases")))
 }
 
-// script runs one command for each line.
-func (h *host) script(t *testing.T, format string, args ...any) {
+// runScript runs one command for each line.
+func (h *host) runScript(t *testing.T, format string, args ...any) {
 	t.Helper()
 	for line := range strings.Lines(strings.TrimSpace(fmt.Sprintf(format, args...))) {
 		h.do(t, line)
 	}
 }
 
-// flannelCluster returns nodes with flannel, a strict reverse path filter on its links, and a pod on each.
-func flannelCluster(t *testing.T, size int, tunnel bool) *cluster {
+// A flannelBackend is how flannel reaches other nodes.
+type flannelBackend string
+
+const (
+	flannelVXLAN  flannelBackend = "vxlan"
+	flannelHostGW flannelBackend = "host-gw"
+)
+
+// newFlannelCluster returns nodes with flannel, a strict reverse path filter on its links, and a pod on each.
+func newFlannelCluster(t *testing.T, size int, backend flannelBackend) *cluster {
 	c := newCluster(t, size)
 	c.publish(t)
 	for i, h := range c.hosts {
 		require.NoError(t, os.Remove(h.path("bin")))
 		h.flags = append(h.flags, "-bin-dir", h.path("bin"), "-executables", imageDir(t), "-port=8472")
-		h.script(t, `
+		h.runScript(t, `
 			ip link set lo up
 			sysctl net.ipv4.ip_forward=1 net.ipv6.conf.all.forwarding=1 net.ipv4.conf.all.rp_filter=1
 			sysctl net.ipv4.conf.default.rp_filter=0 net.ipv6.conf.default.accept_dad=0
 			ip link add cni0 up address 02:00:00:00:0c:0%d type bridge
 			ip addr add 10.244.%[1]d.1/24 dev cni0
 			ip addr add fd00:%[1]d::1/64 dev cni0 nodad`, i+1)
-		c.startFlannel(t, i, tunnel)
-		c.pods = append(c.pods, h.flannelPod(t, i+1))
+		c.startFlannel(t, i, backend)
+		c.pods = append(c.pods, h.addFlannelPod(t, i+1))
 	}
 
 	for i := range c.hosts {
-		c.routeByFlannel(t, i, tunnel, true)
+		c.routeByFlannel(t, i, backend)
+		if backend == flannelVXLAN {
+			c.routeIPv6ByFlannel(t, i)
+		}
 	}
 	c.requireMesh(t)
 	return c
 }
 
 // startFlannel makes the files, rules and devices of a node.
-func (c *cluster) startFlannel(t *testing.T, i int, tunnel bool) {
+func (c *cluster) startFlannel(t *testing.T, i int, backend flannelBackend) {
 	h := c.hosts[i]
 	h.putFlannel(t, flannelConflist)
 	h.put(t, "bin/flannel", "")
-	if !tunnel {
+	if backend == flannelHostGW {
 		h.do(t, "nft add table ip flannel-ipv4")
 		return
 	}
-	h.script(t, `
+	h.runScript(t, `
 		sysctl net.ipv4.conf.eth0.rp_filter=2
 		ip link add flannel.1 up address 02:00:00:00:04:0%d %[2]s local 192.0.2.%[1]d
 		ip link add flannel-v6.1 up address 02:00:00:00:06:0%[1]d %[2]s local 2001:db8::%[1]d
@@ -78,34 +91,41 @@ func (c *cluster) startFlannel(t *testing.T, i int, tunnel bool) {
 		iptables -A FORWARD -j FLANNEL-FWD`, i+1, "type vxlan id 1 dstport 8472 dev eth0 nolearning")
 }
 
-// routeByFlannel writes the entries for the other nodes. Beside our IPv6 routes the kernel refuses flannel's.
-func (c *cluster) routeByFlannel(t *testing.T, i int, tunnel, ipv6 bool) {
+// routeByFlannel writes the entries for the other nodes, except the IPv6 routes into the tunnel.
+func (c *cluster) routeByFlannel(t *testing.T, i int, backend flannelBackend) {
 	h := c.hosts[i]
 	for peer := 1; peer <= len(c.hosts); peer++ {
 		switch {
 		case peer == i+1:
 			continue
-		case !tunnel:
-			h.script(t, "ip route add 10.244.%d.0/24 via 192.0.2.%[1]d\nip route add fd00:%[1]d::/64 via 2001:db8::%[1]d", peer)
+		case backend == flannelHostGW:
+			h.runScript(t, "ip route add 10.244.%d.0/24 via 192.0.2.%[1]d\nip route add fd00:%[1]d::/64 via 2001:db8::%[1]d",
+				peer)
 			continue
 		}
-		h.script(t, `
+		h.runScript(t, `
 			bridge fdb add 02:00:00:00:04:0%d dev flannel.1 dst 192.0.2.%[1]d self permanent
 			bridge fdb add 02:00:00:00:06:0%[1]d dev flannel-v6.1 dst 2001:db8::%[1]d self permanent
 			ip neigh add 10.244.%[1]d.0 lladdr 02:00:00:00:04:0%[1]d dev flannel.1 nud permanent
 			ip neigh add fd00:%[1]d:: lladdr 02:00:00:00:06:0%[1]d dev flannel-v6.1 nud permanent
 			ip route replace 10.244.%[1]d.0/24 via 10.244.%[1]d.0 dev flannel.1 onlink`, peer)
-		if ipv6 {
-			h.script(t, "ip route add fd00:%d::/64 via fd00:%[1]d:: dev flannel-v6.1 onlink", peer)
+	}
+}
+
+// routeIPv6ByFlannel adds the IPv6 routes into flannel's tunnel.
+func (c *cluster) routeIPv6ByFlannel(t *testing.T, i int) {
+	for peer := 1; peer <= len(c.hosts); peer++ {
+		if peer != i+1 {
+			c.hosts[i].runScript(t, "ip route add fd00:%d::/64 via fd00:%[1]d:: dev flannel-v6.1 onlink", peer)
 		}
 	}
 }
 
-// flannelPod attaches the pod "old" as flannel's plugin does.
-func (h *host) flannelPod(t *testing.T, node int) *pod {
+// addFlannelPod attaches the pod "old" as flannel's plugin does.
+func (h *host) addFlannelPod(t *testing.T, node int) *pod {
 	p := h.newPod(t, "old")
-	h.script(t, "ip link add vethold mtu 1450 up master cni0 type veth peer name eth0 mtu 1450 netns %s", p.ns.Path())
-	p.inside().script(t, `
+	h.runScript(t, "ip link add vethold mtu 1450 up master cni0 type veth peer name eth0 mtu 1450 netns %s", p.ns.Path())
+	p.inside().runScript(t, `
 		ip link set eth0 up
 		ip addr add 10.244.%d.2/24 dev eth0
 		ip addr add fd00:%[1]d::2/64 dev eth0 nodad
@@ -120,18 +140,18 @@ func (h *host) flannelPod(t *testing.T, node int) *pod {
 	return p
 }
 
-// step restarts the agent with a step, and waits until check has a line.
-func (h *host) step(t *testing.T, step, line string, flags ...string) {
+// enterFlannelStep restarts the agent with a step, and waits until check has a line.
+func (h *host) enterFlannelStep(t *testing.T, step, line string, flags ...string) {
 	t.Helper()
 	if h.agent != nil {
 		h.kill(t)
 	}
 	h.start(t, append(flags, "-flannel="+step)...)
-	h.awaitCheck(t, line)
+	h.awaitFlannelCheck(t, line)
 }
 
-// awaitCheck waits until check has a line on flannel, and does not have other faults.
-func (h *host) awaitCheck(t *testing.T, line string) {
+// awaitFlannelCheck waits until check has a line on flannel, and does not have other faults.
+func (h *host) awaitFlannelCheck(t *testing.T, line string) {
 	t.Helper()
 	require.EventuallyWithT(t, func(c *assert.CollectT) {
 		out, err := h.ns.Command(t.Context(), agentProgram(t), "check", "-status-file", h.statusFile(),
@@ -145,14 +165,15 @@ func (h *host) awaitCheck(t *testing.T, line string) {
 	}, patience, 200*time.Millisecond)
 }
 
-// sendsBy waits until the packets to the pods of a node take a link in each family.
-func (h *host) sendsBy(t *testing.T, to *pod, links ...string) {
+// awaitRouteVia waits until the packets to the pods of a node take a link in each family.
+func (h *host) awaitRouteVia(t *testing.T, to *pod, links ...string) {
 	t.Helper()
 	for i, ip := range to.ips {
-		h.shows(t, "ip route get "+ip.String(), " dev "+links[i%len(links)]+" ", 1)
+		h.awaitOutput(t, "ip route get "+ip.String(), " dev "+links[i%len(links)]+" ", 1)
 	}
 }
 
+// These patterns match what check says about flannel after each step.
 const (
 	nextBypass = "next, .*: set flannel=bypass"
 	nextRemove = "next, .*: delete flannel's DaemonSet"
@@ -161,19 +182,21 @@ const (
 
 func TestFromFlannelAndBack(t *testing.T) {
 	long(t)
-	c := flannelCluster(t, 2, true)
+	c := newFlannelCluster(t, 2, flannelVXLAN)
 	a, b := c.hosts[0], c.hosts[1]
 	r := a.check(t, exitFindings, a.fileFlags()...)
-	r.has(t, "fail", "flannel",
-		finding("flannel-present", "", "flannel.1, flannel-v6.1, chain FLANNEL-POSTRTG", "from-flannel.yaml"))
+	r.require(t, "fail", "flannel", finding{
+		Code: codes.FlannelPresent,
+		Text: []string{"flannel.1, flannel-v6.1, chain FLANNEL-POSTRTG", "from-flannel.yaml"},
+	})
 	assert.NotRegexp(t, `link delete|delete it`, fmt.Sprint(findingsAt(r.Results, "fail", "note")))
 	assert.Equal(t, 1, r.Faults)
 
 	var young *pod
 	requireNoLoss(t, c.pods[0], c.pods[1], func() {
-		a.step(t, "beside", nextBypass)
-		assert.Empty(t, a.status(t, isReady).Warnings)
-		a.sendsBy(t, c.pods[1], "flannel.1", "flannel-v6.1")
+		a.enterFlannelStep(t, "beside", nextBypass)
+		assert.Empty(t, a.awaitStatus(t, isReady).Warnings)
+		a.awaitRouteVia(t, c.pods[1], "flannel.1", "flannel-v6.1")
 
 		young = a.runPod(t, "young")
 		for i, ip := range young.ips {
@@ -182,25 +205,25 @@ func TestFromFlannelAndBack(t *testing.T) {
 			c.pods[1].reach(t, ip)
 		}
 
-		b.step(t, "beside", nextBypass)
+		b.enterFlannelStep(t, "beside", nextBypass)
 
-		a.step(t, "bypass", nextRemove)
-		a.sendsBy(t, c.pods[1], "cnikit.5000")
+		a.enterFlannelStep(t, "bypass", nextRemove)
+		a.awaitRouteVia(t, c.pods[1], "cnikit.5000")
 		a.do(t, "ip route replace 10.244.2.0/24 via 10.244.2.0 dev flannel.1 onlink") // flanneld restarts
-		a.sendsBy(t, c.pods[1], "cnikit.5000")
+		a.awaitRouteVia(t, c.pods[1], "cnikit.5000")
 
-		a.step(t, "beside", nextBypass)
-		a.sendsBy(t, c.pods[1], "flannel.1", "flannel-v6.1")
-		a.step(t, "bypass", nextRemove)
-		b.step(t, "bypass", nextRemove)
+		a.enterFlannelStep(t, "beside", nextBypass)
+		a.awaitRouteVia(t, c.pods[1], "flannel.1", "flannel-v6.1")
+		a.enterFlannelStep(t, "bypass", nextRemove)
+		b.enterFlannelStep(t, "bypass", nextRemove)
 
-		a.step(t, "remove", podsLeft)
+		a.enterFlannelStep(t, "remove", podsLeft)
 		b.do(t, "iptables -A FORWARD -d 10.244.0.0/16 -j ACCEPT")
 		b.do(t, "iptables -P FORWARD DROP")
 		b.kill(t)
 		b.start(t, "-flannel=remove")
-		b.awaitWarning(t, finding("flannel-blocked", "", "FLANNEL-FWD stays"), true)
-		b.step(t, "remove", podsLeft, "-accept-forward")
+		b.awaitFinding(t, finding{Code: codes.FlannelBlocked, Text: []string{"FLANNEL-FWD stays"}})
+		b.enterFlannelStep(t, "remove", podsLeft, "-accept-forward")
 		for _, h := range c.hosts {
 			assert.NotRegexp(t, `(?i)flannel`, h.do(t, "ip link")+h.do(t, "nft list ruleset")+h.do(t, "ls "+h.path("net.d")))
 			assert.FileExists(t, h.path("flannel/old"), "CRI-O needs it for the DEL")
@@ -209,9 +232,9 @@ func TestFromFlannelAndBack(t *testing.T) {
 		b.do(t, "iptables -P FORWARD ACCEPT")
 
 		for i, h := range c.hosts {
-			h.step(t, "beside", "is not on this node")
-			c.startFlannel(t, i, true)
-			h.shows(t, "sysctl -n net.ipv4.conf.flannel/1.rp_filter", "2", 1)
+			h.enterFlannelStep(t, "beside", "is not on this node")
+			c.startFlannel(t, i, flannelVXLAN)
+			h.awaitOutput(t, "sysctl -n net.ipv4.conf.flannel/1.rp_filter", "2", 1)
 		}
 
 		a.stop(t)
@@ -220,8 +243,8 @@ func TestFromFlannelAndBack(t *testing.T) {
 
 		a.start(t, "-flannel=beside")
 		for i, h := range c.hosts {
-			c.routeByFlannel(t, i, true, false)
-			h.sendsBy(t, c.pods[1-i], "flannel.1", "flannel-v6.1")
+			c.routeByFlannel(t, i, flannelVXLAN) // beside our IPv6 routes, the kernel refuses flannel's
+			h.awaitRouteVia(t, c.pods[1-i], "flannel.1", "flannel-v6.1")
 		}
 
 		for _, h := range c.hosts {
@@ -242,35 +265,35 @@ func TestFromFlannelAndBack(t *testing.T) {
 
 func TestFromFlannelWithHostGW(t *testing.T) {
 	long(t)
-	c := flannelCluster(t, 2, false)
+	c := newFlannelCluster(t, 2, flannelHostGW)
 	a, b := c.hosts[0], c.hosts[1]
 	subnet := filepath.Join(a.run, "flannel", "subnet.env")
 	require.NoError(t, os.Mkdir(filepath.Dir(subnet), 0o700))
 	require.NoError(t, os.WriteFile(subnet, nil, 0o600))
 
 	requireNoLoss(t, c.pods[0], c.pods[1], func() {
-		b.step(t, "beside", "set sysctl net.ipv4.conf.eth0.rp_filter=2")
+		b.enterFlannelStep(t, "beside", "set sysctl net.ipv4.conf.eth0.rp_filter=2")
 		b.do(t, "sysctl net.ipv4.conf.eth0.rp_filter=2")
 
 		a.start(t, "-flannel=bypass")
-		a.awaitWarning(t, finding("flannel-blocked", "", "stay in use"), true)
-		a.sendsBy(t, c.pods[1], "eth0")
-		b.awaitCheck(t, "does not use UDP port 8472 at 192.0.2.2")
+		a.awaitFinding(t, finding{Code: codes.FlannelBlocked, Text: []string{"stay in use"}})
+		a.awaitRouteVia(t, c.pods[1], "eth0")
+		b.awaitFlannelCheck(t, "does not use UDP port 8472 at 192.0.2.2")
 		a.do(t, "sysctl net.ipv4.conf.eth0.rp_filter=2")
-		a.sendsBy(t, c.pods[1], "cnikit.5000")
+		a.awaitRouteVia(t, c.pods[1], "cnikit.5000")
 
-		a.step(t, "beside", nextBypass)
-		a.sendsBy(t, c.pods[1], "eth0")
+		a.enterFlannelStep(t, "beside", nextBypass)
+		a.awaitRouteVia(t, c.pods[1], "eth0")
 
 		a.stop(t)
 		assert.Contains(t, a.uninstall(t, exitOK, "-flannel=beside"), "removed interface cnikit.5000")
 		a.start(t, "-flannel=beside")
-		a.awaitCheck(t, nextBypass)
+		a.awaitFlannelCheck(t, nextBypass)
 
 		b.kill(t)
 		b.start(t, "-flannel=remove") // host-gw does not need anything to receive
-		a.step(t, "remove", podsLeft)
-		b.awaitCheck(t, podsLeft)
+		a.enterFlannelStep(t, "remove", podsLeft)
+		b.awaitFlannelCheck(t, podsLeft)
 		assert.NotContains(t, a.do(t, "ip route")+a.do(t, "ip -6 route"), "dev eth0 metric 33554432")
 		assert.NotContains(t, a.do(t, "nft list tables"), "flannel")
 		assert.NoFileExists(t, subnet)
@@ -278,12 +301,12 @@ func TestFromFlannelWithHostGW(t *testing.T) {
 
 	require.NoError(t, c.pods[0].del(t))
 	assert.Empty(t, a.leases(t))
-	a.awaitCheck(t, "is gone, with all its pods")
+	a.awaitFlannelCheck(t, "is gone, with all its pods")
 	// DEL frees the lease last, without an event. This link stands in for the resync, which is off.
 	a.do(t, "ip link add resync type bridge", "ip link del resync")
 	require.Eventually(t, func() bool { return !exists(a.path("flannel/old")) && !exists(a.path("bin/flannel")) },
 		patience, step)
-	a.shows(t, "ip link show cni0", "alias cnikit:bridge", 1)
+	a.awaitOutput(t, "ip link show cni0", "alias cnikit:bridge", 1)
 }
 
 func TestFlannelIsRefused(t *testing.T) {

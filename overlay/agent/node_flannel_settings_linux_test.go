@@ -11,6 +11,7 @@ import (
 	"github.com/stretchr/testify/assert"
 	"github.com/stretchr/testify/require"
 
+	"github.com/cnikit/cnikit/internal/codes"
 	"github.com/cnikit/cnikit/internal/kernel/nl"
 )
 
@@ -30,7 +31,7 @@ func (h *host) putSubnetEnv(t *testing.T, text string) {
 	require.NoError(t, os.WriteFile(h.subnetEnv(), []byte(text), 0o600))
 }
 
-func (h *host) netlink(t *testing.T) (conn *nl.Conn) {
+func (h *host) openNetlink(t *testing.T) (conn *nl.Conn) {
 	require.NoError(t, h.ns.Do(func() (err error) { conn, err = nl.Open(); return err }))
 	t.Cleanup(conn.Close)
 	return conn
@@ -95,11 +96,11 @@ func (s flannelSetting) newHost(t *testing.T) *host {
 	h.flags = append(h.flags, "-port=8472")
 	h.putFlannel(t, strings.NewReplacer(s.conflist...).Replace(flannelConflist))
 	h.putSubnetEnv(t, strings.NewReplacer(s.env...).Replace(flannelEnv))
-	h.script(t, "%s", s.before)
+	h.runScript(t, "%s", s.before)
 	h.do(t, strings.NewReplacer(s.device...).Replace(
 		"ip link add flannel.1 up type vxlan id 1 dstport 8472 local 192.0.2.1 dev eth0 nolearning"))
 	if s.noOffload {
-		require.NoError(t, h.netlink(t).DisableChecksumOffload("flannel.1"))
+		require.NoError(t, h.openNetlink(t).DisableChecksumOffload("flannel.1"))
 	}
 	return h
 }
@@ -119,16 +120,17 @@ func TestASettingOfFlannelIsNamedBeforeAnyChange(t *testing.T) {
 			assert.Empty(t, before.Diff(h.state(t)))
 			assert.NoFileExists(t, h.conflist())
 			assert.FileExists(t, h.subnetEnv())
-			h.check(t, exitFindings, h.fileFlags(flag)...).has(t, "fail", "flannel", finding("flannel-blocked", "", s.named))
+			blocked := finding{Code: codes.FlannelBlocked, Text: []string{s.named}}
+			h.check(t, exitFindings, h.fileFlags(flag)...).require(t, "fail", "flannel", blocked)
 			if s.fix == "" {
 				return
 			}
 
 			h.start(t, "-flannel=remove", s.fix)
 			awaitNoFile(t, h.subnetEnv())
-			r := h.status(t, isReady)
+			r := h.awaitStatus(t, isReady)
 			assert.Equal(t, cmp.Or(s.mtu, 1450), r.MTU)
-			offloads, err := h.netlink(t).ChecksumOffload(r.Device)
+			offloads, err := h.openNetlink(t).ChecksumOffload(r.Device)
 			require.NoError(t, err)
 			assert.Equal(t, !s.noOffload, offloads)
 		})
@@ -140,14 +142,15 @@ func TestADirectRouteOfFlannelWithoutANodeDoesNotStopTheAgent(t *testing.T) {
 	t.Parallel()
 	h := flannelSetting{before: "ip route add 10.244.9.0/24 via 192.0.2.9"}.newHost(t)
 	h.start(t, "-flannel=bypass")
-	h.status(t, isSettled)
-	h.check(t, exitOK).has(t, "note", "flannel", finding("flannel-pending", "", "only flannel routes 10.244.9.0/24"))
+	h.awaitStatus(t, isSettled)
+	pending := finding{Code: codes.FlannelPending, Text: []string{"only flannel routes 10.244.9.0/24"}}
+	h.check(t, exitOK).require(t, "note", "flannel", pending)
 }
 
 func TestChecksumOffloadStaysOff(t *testing.T) {
 	long(t)
 	h := newHost(t, nodeA())
-	conn := h.netlink(t)
+	conn := h.openNetlink(t)
 	isOff := func() bool {
 		on, err := conn.ChecksumOffload("cnikit.5000")
 		return err == nil && !on
@@ -170,40 +173,40 @@ func TestChecksumOffloadStaysOff(t *testing.T) {
 func TestACorrectedNodeEndsARefusal(t *testing.T) {
 	long(t)
 	h := flannelSetting{}.newHost(t)
-	h.publish(t, member("a", "192.0.2.1", "10.244.7.0/24", "fd00:1::/64"))
+	h.publish(t, newNode("a", "192.0.2.1", "10.244.7.0/24", "fd00:1::/64"))
 	h.start(t, "-flannel=beside")
 	require.Error(t, h.agent.Wait())
 
 	require.NoError(t, os.Remove(h.path("topology.json")))
 	logged := len(h.log())
 	h.start(t, "-flannel=beside")
-	h.logsAfter(t, logged, "topology refused")
+	h.awaitLogAfter(t, logged, "topology refused")
 
 	h.publish(t, nodeA())
-	h.awaitConflist(t, "10.244.1.0/24", true)
+	h.awaitConflistWith(t, "10.244.1.0/24")
 }
 
 func TestCheckKeepsFlannelWhileItIsNeeded(t *testing.T) {
 	long(t)
-	c := flannelCluster(t, 2, true)
+	c := newFlannelCluster(t, 2, flannelVXLAN)
 	a, b := c.hosts[0], c.hosts[1]
 	a.putSubnetEnv(t, "FLANNEL_NETWORK=10.244.0.0/16\nFLANNEL_SUBNET=10.244.1.1/24\n")
-	a.step(t, "beside", "no subnet for the Pod CIDR fd00:1::/64")
+	a.enterFlannelStep(t, "beside", "no subnet for the Pod CIDR fd00:1::/64")
 
 	a.kill(t)
 	a.start(t, "-flannel=bypass")
-	a.sendsBy(t, c.pods[1], "cnikit.5000")
-	a.status(t, isSettled)
+	a.awaitRouteVia(t, c.pods[1], "cnikit.5000")
+	a.awaitStatus(t, isSettled)
 	r := a.check(t, exitFindings) // node b does not receive from our tunnel
-	r.has(t, "note", "flannel", finding("flannel-pending", "", "keep it"))
+	r.require(t, "note", "flannel", finding{Code: codes.FlannelPending, Text: []string{"keep it"}})
 	assert.Empty(t, r.of("ok", "flannel"))
 
-	b.step(t, "beside", nextBypass)
+	b.enterFlannelStep(t, "beside", nextBypass)
 	a.do(t, "ip route add 10.244.9.0/24 via 10.244.9.0 dev flannel.1 onlink")
-	a.awaitCheck(t, "only flannel routes 10.244.9.0/24")
+	a.awaitFlannelCheck(t, "only flannel routes 10.244.9.0/24")
 	a.do(t, "ip route del 10.244.9.0/24")
-	a.awaitCheck(t, nextRemove)
+	a.awaitFlannelCheck(t, nextRemove)
 
-	require.NoError(t, a.netlink(t).DisableChecksumOffload("flannel-v6.1"))
-	a.awaitCheck(t, "give -checksum-offload=false")
+	require.NoError(t, a.openNetlink(t).DisableChecksumOffload("flannel-v6.1"))
+	a.awaitFlannelCheck(t, "give -checksum-offload=false")
 }

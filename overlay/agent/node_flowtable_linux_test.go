@@ -20,16 +20,17 @@ import (
 	"github.com/cnikit/cnikit/cni/netif"
 	"github.com/cnikit/cnikit/datapath/extension"
 	"github.com/cnikit/cnikit/datapath/extension/extensiontest"
+	"github.com/cnikit/cnikit/internal/codes"
 	"github.com/cnikit/cnikit/internal/test/rig"
 	"github.com/cnikit/cnikit/internal/test/testenv"
 )
 
 const flowtableName = "cnikit_flowtable_cnikit"
 
-// offloads waits until the flowtable has a number of pods. It reports false if the kernel lacks flowtables.
-func (h *host) offloads(t *testing.T, pods int) (supported bool) {
+// awaitFlowtable waits until the flowtable has a number of pods. It reports false if the kernel lacks flowtables.
+func (h *host) awaitFlowtable(t *testing.T, pods int) (supported bool) {
 	t.Helper()
-	h.status(t, func(r report) bool {
+	h.awaitStatus(t, func(r report) bool {
 		details, _ := r.Features["flowtable"].(map[string]any)
 		supported = details["unsupported"] == nil
 		return isSettled(r) && (!supported || details["pods"] == float64(pods))
@@ -39,34 +40,40 @@ func (h *host) offloads(t *testing.T, pods int) (supported bool) {
 
 func TestFlowtableIsOptional(t *testing.T) {
 	t.Parallel()
-	c := newCluster(t, 1).up(t, "-flowtable")
+	c := newCluster(t, 1).start(t, "-flowtable")
 	h := c.hosts[0]
 
-	supported := h.offloads(t, 1)
-	h.status(t, func(r report) bool { return finding("flowtable-unsupported", "").in(r.NoteFindings) != supported })
-	h.unwarned(t)
+	supported := h.awaitFlowtable(t, 1)
+	unsupported := finding{Code: codes.FlowtableUnsupported}
+	if supported {
+		h.awaitNoNote(t, unsupported)
+	} else {
+		h.awaitNote(t, unsupported)
+	}
+	h.awaitNoFindings(t)
 	h.awaitSocket(t)
-	require.Equal(t, !supported, strings.Contains(h.cli(t, exitOK, "status"), "a flowtable needs Linux 6.1"))
+	require.Equal(t, !supported, strings.Contains(h.runCommand(t, exitOK, "status"), "a flowtable needs Linux 6.1"))
 	require.Equal(t, map[bool]int{false: 1}[supported], strings.Count(h.log(), "connections are not offloaded"))
 	require.Equal(t, supported, strings.Contains(h.do(t, "nft list tables"), flowtableName))
-	require.Contains(t, h.cli(t, exitOK, "plan"), "nothing to do")
+	require.Contains(t, h.runCommand(t, exitOK, "plan"), "nothing to do")
 	if !supported {
 		return
 	}
 
 	old := regexp.MustCompile(`^6\.(\d|1[0-5])\.`).MatchString(h.do(t, "uname -r"))
-	require.Equal(t, old, strings.Contains(h.cli(t, exitOK, "check", "-host-root", h.dir), "boots without its firewall"))
+	require.Equal(t, old,
+		strings.Contains(h.runCommand(t, exitOK, "check", "-host-root", h.dir), "boots without its firewall"))
 
 	h.restart(t, "-flowtable", "-flannel=beside")
-	h.shows(t, "nft list tables", flowtableName, 0)
+	h.awaitOutput(t, "nft list tables", flowtableName, 0)
 	h.restart(t, "-flowtable")
-	h.shows(t, "nft list tables", flowtableName, 1)
+	h.awaitOutput(t, "nft list tables", flowtableName, 1)
 	h.restart(t)
-	h.shows(t, "nft list tables", flowtableName, 0)
-	h.shows(t, "cat /proc/sys/net/netfilter/nf_flowtable_tcp_timeout", "30", 1)
+	h.awaitOutput(t, "nft list tables", flowtableName, 0)
+	h.awaitOutput(t, "cat /proc/sys/net/netfilter/nf_flowtable_tcp_timeout", "30", 1)
 
 	h.restart(t, "-flowtable")
-	h.shows(t, "nft list tables", flowtableName, 1)
+	h.awaitOutput(t, "nft list tables", flowtableName, 1)
 	require.NoError(t, c.pods[0].del(t))
 	h.stop(t)
 	h.uninstall(t, exitOK, "-bin-dir=")
@@ -111,7 +118,7 @@ func transfer(from, to net.Conn, size int, limit time.Duration) error {
 	return err
 }
 
-func (s stream) trips(t *testing.T, n int) {
+func (s stream) roundTrip(t *testing.T, n int) {
 	t.Helper()
 	for range n {
 		require.NoError(t, transfer(s.client, s.server, 1, patience))
@@ -119,8 +126,8 @@ func (s stream) trips(t *testing.T, n int) {
 	}
 }
 
-// number returns the first number that a pattern finds in a file of /proc/net.
-func (h *host) number(t *testing.T, file, pattern string) (n int) {
+// readCounter returns the first number that a pattern finds in a file of /proc/net.
+func (h *host) readCounter(t *testing.T, file, pattern string) (n int) {
 	t.Helper()
 	require.NoError(t, h.ns.Do(func() error {
 		text, err := os.ReadFile("/proc/thread-self/net/" + file)
@@ -132,20 +139,23 @@ func (h *host) number(t *testing.T, file, pattern string) (n int) {
 	return n
 }
 
-func (h *host) forwarded(t *testing.T) int { return h.number(t, "snmp", `Ip:(?: \d+){5} (\d+)`) }
-
-func (h *host) sentBy(t *testing.T, link string) int {
-	return h.number(t, "dev", link+`:(?: *\d+\b){9} +(\d+)`)
+func (h *host) countForwarded(t *testing.T) int {
+	return h.readCounter(t, "snmp", `Ip:(?: \d+){5} (\d+)`)
 }
 
-// skips returns after ten round trips that the IP layer of the host has not forwarded. It calls before ahead of them.
-func (s stream) skips(t *testing.T, h *host, before func()) {
+func (h *host) countSent(t *testing.T, link string) int {
+	return h.readCounter(t, "dev", link+`:(?: *\d+\b){9} +(\d+)`)
+}
+
+// awaitOffloadedTrips returns after ten round trips that the IP layer of the host has not forwarded. It calls
+// before ahead of them.
+func (s stream) awaitOffloadedTrips(t *testing.T, h *host, before func()) {
 	t.Helper()
 	for began := time.Now(); ; require.Less(t, time.Since(began), patience, "the stream is not offloaded") {
 		before()
-		forwarded := h.forwarded(t)
-		s.trips(t, 10)
-		if forwarded > 0 && h.forwarded(t) == forwarded {
+		forwarded := h.countForwarded(t)
+		s.roundTrip(t, 10)
+		if forwarded > 0 && h.countForwarded(t) == forwarded {
 			return
 		}
 	}
@@ -154,16 +164,16 @@ func (s stream) skips(t *testing.T, h *host, before func()) {
 func (s stream) awaitOffload(t *testing.T, hosts ...*host) {
 	t.Helper()
 	for _, h := range hosts {
-		s.skips(t, h, func() {})
+		s.awaitOffloadedTrips(t, h, func() {})
 	}
 }
 
 // requireForwarded requires that the IP layer of the host forwards every packet.
 func (s stream) requireForwarded(t *testing.T, h *host) {
 	t.Helper()
-	before := h.forwarded(t)
-	s.trips(t, 100)
-	require.GreaterOrEqual(t, h.forwarded(t)-before, 200)
+	before := h.countForwarded(t)
+	s.roundTrip(t, 100)
+	require.GreaterOrEqual(t, h.countForwarded(t)-before, 200)
 }
 
 func TestFlowtableBesideOtherFeatures(t *testing.T) {
@@ -180,20 +190,22 @@ func TestFlowtableBesideOtherFeatures(t *testing.T) {
 	require.NoError(t, os.Rename(b.path("bin"), b.path("image")))
 	b.flags = append(b.flags, "-plugin=ptp", "-bin-dir", b.path("bin"), "-executables", b.path("image"))
 
-	c.up(t, "-flowtable", "-bandwidth")
+	c.start(t, "-flowtable", "-bandwidth")
 	client, server := c.pods[0], c.pods[1]
 
 	t.Run("hooks and counters see every packet", func(t *testing.T) {
-		a.hooked(t, extension.Attached, 1, "pod/first/eth0", "overlay", "device")
+		a.awaitHooks(t, extension.Attached, "pod/first/eth0", "overlay", "device")
 		s := connect(t, client, server, server.endpoint())
 		s.awaitOffload(t, b)
 		port := netif.HostName("first", "eth0")
 		var runs uint64
 		var toPod, toTunnel int
-		s.skips(t, a, func() { runs, toPod, toTunnel = meter.Runs(), a.sentBy(t, port), a.sentBy(t, "cnikit.5000") })
+		s.awaitOffloadedTrips(t, a, func() {
+			runs, toPod, toTunnel = meter.Runs(), a.countSent(t, port), a.countSent(t, "cnikit.5000")
+		})
 		require.GreaterOrEqual(t, meter.Runs()-runs, uint64(10*2*3), "trips, directions, places")
-		require.GreaterOrEqual(t, a.sentBy(t, port)-toPod, 10)
-		require.GreaterOrEqual(t, a.sentBy(t, "cnikit.5000")-toTunnel, 10)
+		require.GreaterOrEqual(t, a.countSent(t, port)-toPod, 10)
+		require.GreaterOrEqual(t, a.countSent(t, "cnikit.5000")-toTunnel, 10)
 	})
 
 	t.Run("TCP to a host port is not offloaded", func(t *testing.T) {
@@ -205,7 +217,7 @@ func TestFlowtableBesideOtherFeatures(t *testing.T) {
 	t.Run("bandwidth limits", func(t *testing.T) {
 		for i, h := range c.hosts {
 			for _, kind := range []string{"ingress", "both", "reference"} {
-				requireLimits(t, h.limitedPod(t, kind), c.pods[1-i])
+				requireLimits(t, h.addLimitedPod(t, kind), c.pods[1-i])
 			}
 		}
 	})
@@ -220,7 +232,7 @@ func TestFlowtableAndAllOtherTablesLoadFromASavedRuleset(t *testing.T) {
 
 	h.startOn(t, newShopAPI(t, h), "-network-policy", "-flowtable", "-backend=wireguard",
 		"-masquerade=false", "-conflist-template", h.path("template"))
-	h.status(t, policiesHold)
+	h.awaitStatus(t, policiesHold)
 	h.addAsKubelet(t, "db")
 	h.addWebPod(t)
 
@@ -229,10 +241,10 @@ func TestFlowtableAndAllOtherTablesLoadFromASavedRuleset(t *testing.T) {
 		"bridge cnikit_macs", "inet cnikit_policy_cnikit", "bridge cnikit_policy_cnikit", "bridge cnikit_sources_cnikit",
 	}
 	for _, table := range tables {
-		h.shows(t, "nft list tables", table, 1)
+		h.awaitOutput(t, "nft list tables", table, 1)
 	}
-	if h.offloads(t, 1) {
-		h.shows(t, "nft list tables", flowtableName, 1)
+	if h.awaitFlowtable(t, 1) {
+		h.awaitOutput(t, "nft list tables", flowtableName, 1)
 	}
 	h.stop(t)
 
@@ -255,10 +267,10 @@ func TestFlowtableAndAllOtherTablesLoadFromASavedRuleset(t *testing.T) {
 
 const podRate = 1_000_000 // bits per second
 
-// limitedPod attaches a pod with limits: by our plugin, or with the objects that the reference plugin creates.
-func (h *host) limitedPod(t *testing.T, kind string) *pod {
+// addLimitedPod attaches a pod with limits: by our plugin, or with the objects that the reference plugin creates.
+func (h *host) addLimitedPod(t *testing.T, kind string) *pod {
 	p := h.newPod(t, kind)
-	require.NoError(t, h.runtime(t, func(r chain.Runner, l *chain.List) error {
+	require.NoError(t, h.callPlugins(t, func(r chain.Runner, l *chain.List) error {
 		attachment := p.attachment()
 		attachment.Capabilities["bandwidth"] = map[string]map[string]int{
 			"ingress": {"ingressRate": podRate}, "both": {"ingressRate": podRate, "egressRate": podRate}, "reference": {},
@@ -289,7 +301,7 @@ func requireLimits(t *testing.T, limited, other *pod) {
 		s.awaitOffload(t, limited.host)
 		ways = ways[:1]
 	} else {
-		limited.host.status(t, func(r report) bool {
+		limited.host.awaitStatus(t, func(r report) bool {
 			omitted := r.Features["flowtable"].(map[string]any)["omitted"]
 			return isSettled(r) && omitted == map[string]float64{"both": 1, "reference": 2}[limited.name]
 		})
@@ -305,7 +317,7 @@ func requireLimits(t *testing.T, limited, other *pod) {
 
 func TestFlowtableEndsADeniedConnectionInTime(t *testing.T) {
 	needOffload(t)
-	c := newCluster(t, 1).up(t, "-flowtable", "-plugin=ptp")
+	c := newCluster(t, 1).start(t, "-flowtable", "-plugin=ptp")
 	h := c.hosts[0]
 	server := h.runPod(t, "server")
 	s := connect(t, c.pods[0], server, server.endpoint())
@@ -324,11 +336,11 @@ func TestFlowtableLeavesOutIsolatedPods(t *testing.T) {
 	needOffload(t)
 	h := newHost(t)
 	h.startOn(t, newShopAPI(t, h), h.pluginFlags(t, "-serve=notices", "-network-policy", "-plugin=ptp", "-flowtable")...)
-	h.status(t, policiesHold)
+	h.awaitStatus(t, policiesHold)
 
 	web, db := h.addAsKubelet(t, "web"), h.addAsKubelet(t, "db")
 	s := connect(t, web, db, db.endpoint())
-	require.True(t, h.offloads(t, 1))
+	require.True(t, h.awaitFlowtable(t, 1))
 	s.requireForwarded(t, h)
 }
 
@@ -337,14 +349,14 @@ func TestFlowtableDuringAChangeOfTheTunnel(t *testing.T) {
 	c := newWireGuardCluster(t)
 	a, b := c.hosts[0], c.hosts[1]
 	c.publishKeys(t)
-	c.up(t, "-flowtable")
+	c.start(t, "-flowtable")
 	s := connect(t, c.pods[1], c.pods[0], c.pods[0].endpoint())
 	s.awaitOffload(t, a, b)
 
 	for _, step := range [][]string{{"-also-receive=wireguard"}, {"-backend=wireguard", "-also-receive=vxlan"}} {
 		for _, h := range c.hosts {
 			h.restart(t, append(step, "-flowtable")...)
-			h.shows(t, "nft list tables", flowtableName, 0)
+			h.awaitOutput(t, "nft list tables", flowtableName, 0)
 			s.requireForwarded(t, h)
 		}
 	}

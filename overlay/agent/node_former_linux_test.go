@@ -5,6 +5,8 @@ import (
 	"testing"
 
 	"github.com/stretchr/testify/require"
+
+	"github.com/cnikit/cnikit/internal/codes"
 )
 
 func TestPodsStartBesideAFormerBridge(t *testing.T) {
@@ -14,8 +16,8 @@ func TestPodsStartBesideAFormerBridge(t *testing.T) {
 	h.publish(t, nodeA())
 	h.start(t, h.pluginFlags(t)...)
 
-	h.awaitWarning(t, finding("former-bridge", "cbr0", "ip link delete cbr0"), true)
-	h.status(t, func(r report) bool { return r.Ready && len(r.Problems) == 0 })
+	h.awaitFinding(t, finding{Code: codes.FormerBridge, Subject: "cbr0", Text: []string{"ip link delete cbr0"}})
+	h.awaitStatus(t, func(r report) bool { return r.Ready && len(r.Problems) == 0 })
 
 	p := h.addPod(t, "pod")
 	p.reach(t, netip.MustParseAddr("192.0.2.1"))
@@ -29,6 +31,6 @@ func TestABridgeOfAnotherNetworkHasOneFix(t *testing.T) {
 		"ip link add port master cni0 type veth peer name inner")
 	h.start(t, h.pluginFlags(t)...)
 
-	h.warned(t, finding("bridge-in-use", "cni0", "ip link delete cni0"))
+	h.awaitOnlyFindings(t, finding{Code: codes.BridgeInUse, Subject: "cni0", Text: []string{"ip link delete cni0"}})
 	require.Len(t, h.check(t, exitFindings).of("fail", "bridge"), 1)
 }

@@ -17,12 +17,15 @@ import (
 	"github.com/cnikit/cnikit/cni/cnitest"
 	"github.com/cnikit/cnikit/cni/netif"
 	"github.com/cnikit/cnikit/cni/remote"
+	"github.com/cnikit/cnikit/internal/codes"
 )
 
 // rbacFix is in the error of an ADD that waits for policies which the agent may not read.
 const rbacFix = "add the verbs list and watch"
 
-func policiesForbidden() cause { return finding("policy-source-error", "", rbacFix) }
+func policiesForbidden() finding {
+	return finding{Code: codes.PolicySourceError, Text: []string{rbacFix}}
+}
 
 // gateRig is a node with -network-policy alone. In the namespace "shop", only web may reach db.
 type gateRig struct {
@@ -43,7 +46,7 @@ func (r *gateRig) run(flags ...string) {
 
 func (r *gateRig) enforce() {
 	r.run("-network-policy", "-network-policy-routers=vpn")
-	r.awaitConflist(r.t, `"gate"`, true)
+	r.awaitConflistWith(r.t, `"gate"`)
 }
 
 // try attaches "namespace/name". The pod gets the lowest free addresses.
@@ -68,8 +71,8 @@ func (r *gateRig) requireWaits(name, reason string) {
 	require.Equal(r.t, cni.CodeTryAgain, cni.AsError(err).Code)
 }
 
-// restricts waits until the tables have the addresses of exactly these pods.
-func (r *gateRig) restricts(pods ...*pod) {
+// awaitRestricted waits until the tables have the addresses of exactly these pods.
+func (r *gateRig) awaitRestricted(pods ...*pod) {
 	r.t.Helper()
 	require.EventuallyWithT(r.t, func(t *assert.CollectT) {
 		table, _ := r.ns.Command(r.t.Context(), "sh", "-c", "nft list set bridge cnikit_sources_cnikit sources4; "+
@@ -84,7 +87,7 @@ func (r *gateRig) restricts(pods ...*pod) {
 func (r *gateRig) startForbidden() {
 	r.api.forbidPolicies()
 	r.enforce()
-	r.awaitWarning(r.t, policiesForbidden(), true)
+	r.awaitFinding(r.t, policiesForbidden())
 }
 
 func TestOnlyPodsWithPoliciesNeedTheAgent(t *testing.T) {
@@ -106,11 +109,11 @@ func TestOnlyPodsWithPoliciesNeedTheAgent(t *testing.T) {
 			}
 
 			r.enforce()
-			r.status(t, policiesHold)
+			r.awaitStatus(t, policiesHold)
 			free, vpn, web, db := r.add("free/free"), r.add("vpn/vpn"), r.add("shop/web"), r.add("shop/db")
 			free.requireCutOff(t, db.ips[0], "directly after the ADD")
 			web.reach(t, db.ips[1])
-			r.restricts(free, web, db)
+			r.awaitRestricted(free, web, db)
 
 			r.kill(t)
 			require.NoError(t, errors.Join(r.runtimeStatus(t), db.check(t), web.del(t)))
@@ -133,9 +136,9 @@ func TestOnlyPodsWithPoliciesNeedTheAgent(t *testing.T) {
 			r.api.Delete("networkpolicies", "shop/db")
 			r.api.putJSON("NetworkPolicy", `{"metadata":{"namespace":"free","name":"all"},"spec":{"podSelector":{}}}`)
 			r.enforce()
-			r.shows(t, "nft list set inet cnikit_policy_cnikit isolated_ingress_v4", second.ips[0].String(), 1)
+			r.awaitOutput(t, "nft list set inet cnikit_policy_cnikit isolated_ingress_v4", second.ips[0].String(), 1)
 			vpn.requireCutOff(t, second.ips[0], "a pod that has started without the agent")
-			r.restricts(free, reuser, second)
+			r.awaitRestricted(free, reuser, second)
 
 			r.stop(t)
 			require.NoError(t, errors.Join(free.del(t), vpn.del(t), reuser.del(t), second.del(t)))
@@ -149,28 +152,28 @@ func TestPoliciesFailClosedWithoutTheAPIServer(t *testing.T) {
 	long(t)
 	r := newGateRig(t)
 	r.run()
-	r.status(t, isReady)
+	r.awaitStatus(t, isReady)
 	old := r.add("free/old")
 	r.stop(t)
 
 	r.startForbidden()
 	r.requireWaits("free/first", rbacFix)
 	r.api.permit()
-	r.restricts(old)
-	r.awaitWarning(t, policiesForbidden(), false)
+	r.awaitRestricted(old)
+	r.awaitNoFinding(t, policiesForbidden())
 	web, db := r.add("shop/web"), r.add("shop/db")
 
 	r.do(t, "nft flush ruleset")
-	r.restricts(old, web, db)
+	r.awaitRestricted(old, web, db)
 
 	gate := remote.GatePath(r.path("leases", ".cnikit-agent", "cnikit", "agent.sock"))
 	require.NoError(t, os.WriteFile(gate, nil, 0o600))
-	fileShows(t, gate, "shop", 1)
+	awaitFileText(t, gate, "shop", 1)
 
 	r.kill(t)
 	r.do(t, "nft flush ruleset")
 	r.startForbidden()
-	r.restricts(old, web, db)
+	r.awaitRestricted(old, web, db)
 	old.requireCutOff(t, db.ips[0], "after the loss of the rules")
 	r.add("free/late").reach(t, web.ips[0])
 	r.requireWaits("shop/other", rbacFix)
@@ -181,7 +184,7 @@ func TestPoliciesFailClosedWithoutTheAPIServer(t *testing.T) {
 	r.stop(t)
 	r.api.Delete("networkpolicies", "shop/db")
 	r.enforce()
-	r.shows(t, "nft list tables", "sources", 0)
+	r.awaitOutput(t, "nft list tables", "sources", 0)
 
 	r.stop(t)
 	r.run()

@@ -18,17 +18,18 @@ import (
 	"github.com/cnikit/cnikit/datapath/attach"
 	"github.com/cnikit/cnikit/datapath/extension"
 	"github.com/cnikit/cnikit/datapath/extension/extensiontest"
+	"github.com/cnikit/cnikit/internal/codes"
 	"github.com/cnikit/cnikit/internal/test/testenv"
 )
 
-func (h *host) index(t *testing.T, name string) int {
+func (h *host) linkIndex(t *testing.T, name string) int {
 	var link *net.Interface
 	require.NoError(t, h.ns.Do(func() (err error) { link, err = net.InterfaceByName(name); return err }))
 	return link.Index
 }
 
-// foreign attaches the program "foreign" of another tool, until the test ends or the result is closed.
-func foreign(t *testing.T, point attach.Point) *attach.Attachment {
+// attachForeign attaches the program "foreign" of another tool, until the test ends or the result is closed.
+func attachForeign(t *testing.T, point attach.Point) *attach.Attachment {
 	testenv.BPF(t)
 	points := attach.Points{point: "foreign"}
 	spec, err := attach.PassAll(points)
@@ -52,19 +53,21 @@ func hasTCX(t *testing.T) bool {
 func TestRequiredHooksRunFirst(t *testing.T) {
 	long(t)
 	h := newHost(t)
-	flags := h.guarded(t, extensiontest.BPFFS(t)+"/agent", "-extension-policy=Always")
-	overtaken := func(values ...string) cause { return finding("bpf-program-ahead", "eth0", values...) }
+	flags := h.prepareExtension(t, extensiontest.BPFFS(t)+"/agent", "-extension-policy=Always")
+	overtaken := func(values ...string) finding {
+		return finding{Code: codes.BPFProgramAhead, Subject: "eth0", Text: values}
+	}
 
 	if !hasTCX(t) {
-		other := foreign(t, attach.Clsact{NetNS: h.ns.Path(), Interface: h.index(t, "eth0")})
+		other := attachForeign(t, attach.Clsact{NetNS: h.ns.Path(), Interface: h.linkIndex(t, "eth0")})
 		h.start(t, flags...)
-		h.awaitWarning(t, overtaken(`"foreign"`, "priority above 155"), true)
+		h.awaitFinding(t, overtaken(`"foreign"`, "priority above 155"))
 		require.NoError(t, other.Close())
-		h.awaitWarning(t, overtaken(), false)
+		h.awaitNoFinding(t, overtaken())
 		return
 	}
 
-	first := attach.TCX{NetNS: h.ns.Path(), Interface: h.index(t, "eth0"), Before: "*"}
+	first := attach.TCX{NetNS: h.ns.Path(), Interface: h.linkIndex(t, "eth0"), Before: "*"}
 	requireFirst := func() {
 		require.Eventually(t, func() bool {
 			programs, err := attach.Programs(first)
@@ -72,17 +75,17 @@ func TestRequiredHooksRunFirst(t *testing.T) {
 		}, patience, step)
 	}
 
-	foreign(t, first)
+	attachForeign(t, first)
 	h.start(t, flags...)
 	requireFirst()
 
-	foreign(t, first)
-	h.awaitWarning(t, overtaken(`"foreign"`, "attach it last"), true)
+	attachForeign(t, first)
+	h.awaitFinding(t, overtaken(`"foreign"`, "attach it last"))
 
 	h.stop(t)
 	h.start(t, flags...)
 	requireFirst()
-	h.awaitWarning(t, overtaken(), false)
+	h.awaitNoFinding(t, overtaken())
 }
 
 // Only a kernel without TCX has the conflict.
@@ -94,32 +97,39 @@ func TestHooksBesideBandwidth(t *testing.T) {
 	require.NoError(t, os.Mkdir(h.path("bin"), 0o755))
 	require.NoError(t, os.Symlink(imageDir(t)+"/"+portmapType, h.path("bin", "bandwidth"))) // it is not called
 
-	h.start(t, h.guarded(t, extensiontest.BPFFS(t)+"/agent", "-conflist-template", h.path("template.json"))...)
-	h.hooked(t, extension.Attached, 1, "device")
-	h.awaitWarning(t, finding("bandwidth-plugin-conflict", ""), !hasTCX(t))
+	h.startWithExtension(t, extensiontest.BPFFS(t)+"/agent", "-conflist-template", h.path("template.json"))
+	h.awaitHooks(t, extension.Attached, "device")
+
+	conflict := finding{Code: codes.BandwidthPluginConflict}
+	if hasTCX(t) {
+		h.awaitNoFinding(t, conflict)
+	} else {
+		h.awaitFinding(t, conflict)
+	}
 }
 
 func TestAgentReportsItsOwnCgroup(t *testing.T) {
 	long(t)
 	h, mounted := newHost(t), t.TempDir()
-	own, err := os.Open(emptyCgroup(t))
+	own, err := os.Open(newCgroup(t))
 	require.NoError(t, err)
 	defer own.Close()
 
-	agent := h.inMounts(t, "mount -t cgroup2 none "+mounted, append(
+	agent := h.prepareInMounts(t, "mount -t cgroup2 none "+mounted, append(
 		append([]string{"run", "-topology", h.path("topology.json")}, h.flags...),
-		h.guarded(t, extensiontest.BPFFS(t)+"/agent", "-extension-cgroup", mounted)...)...)
+		h.prepareExtension(t, extensiontest.BPFFS(t)+"/agent", "-extension-cgroup", mounted)...)...)
 	agent.Args = append([]string{agent.Args[0], "--cgroup"}, agent.Args[1:]...)
 	agent.SysProcAttr = &syscall.SysProcAttr{UseCgroupFD: true, CgroupFD: int(own.Fd())}
 	h.launch(t, agent)
-	h.awaitWarning(t, finding("extension-cgroup-invalid", mounted, "own cgroup"), true)
+	h.awaitFinding(t, finding{Code: codes.ExtensionCgroupInvalid, Subject: mounted, Text: []string{"own cgroup"}})
 }
 
 // The extension also checks the sections, by which the plugins for Cilium find entrypoints.
 func TestRequiredExtensionWithoutHooks(t *testing.T) {
 	long(t)
 	h := newHost(t)
-	flags := h.guarded(t, extensiontest.BPFFS(t)+"/agent", "-extension-policy=Always", "-extension-points=pod,device,xdp")
+	flags := h.prepareExtension(t, extensiontest.BPFFS(t)+"/agent",
+		"-extension-policy=Always", "-extension-points=pod,device,xdp")
 	socket := h.path("x", "idle", extension.SocketName)
 	extensiontest.Start(t, socket, func(ctx context.Context, socket string) error {
 		return extension.Serve(ctx, extension.Server{
@@ -137,54 +147,56 @@ func TestRequiredExtensionWithoutHooks(t *testing.T) {
 	})
 
 	h.start(t, flags...)
-	h.awaitWarning(t, finding("extension-idle", "idle", "pod,device,xdp", "first pod"), true)
+	h.awaitFinding(t, finding{Code: codes.ExtensionIdle, Subject: "idle", Text: []string{"pod,device,xdp", "first pod"}})
 
 	h.awaitPlugins(t)
 	h.addPod(t, "web")
-	h.awaitWarning(t, finding("extension-idle", "idle", "pod,device,xdp", "compare"), true)
+	h.awaitFinding(t, finding{Code: codes.ExtensionIdle, Subject: "idle", Text: []string{"pod,device,xdp", "compare"}})
 
 	extensiontest.Start(t, socket, new(extensiontest.Extension).Serve)
-	h.awaitWarning(t, finding("extension-idle", ""), false)
+	h.awaitNoFinding(t, finding{Code: codes.ExtensionIdle})
 }
 
 func TestPodsFromBeforeTheExtensionsAreReported(t *testing.T) {
 	long(t)
 	h := newHost(t)
-	flags := h.guarded(t, extensiontest.BPFFS(t)+"/agent")
+	flags := h.prepareExtension(t, extensiontest.BPFFS(t)+"/agent")
 	h.start(t, h.pluginFlags(t)...)
 	h.awaitPlugins(t)
 	old := h.addPod(t, "old")
 
 	h.stop(t)
 	h.start(t, flags...)
-	h.awaitConflist(t, "cnikit-notices", true)
-	h.hooked(t, extension.Attached, 1, "device")
+	h.awaitConflistWith(t, "cnikit-notices")
+	h.awaitHooks(t, extension.Attached, "device")
 	h.awaitPlugins(t)
 	h.addPod(t, "new")
-	h.awaitWarning(t, finding("pods-without-hooks", netif.HostName("old", "eth0"), "(1,"), true)
+	h.awaitFinding(t, finding{Code: codes.PodsWithoutHooks, Subject: netif.HostName("old", "eth0"), Text: []string{"(1,"}})
 
 	require.NoError(t, old.del(t))
-	h.awaitWarning(t, finding("pods-without-hooks", ""), false)
+	h.awaitNoFinding(t, finding{Code: codes.PodsWithoutHooks})
 }
 
 func TestMisspelledEntrypointIsReported(t *testing.T) {
 	long(t)
 	h := newHost(t)
-	flags := h.guarded(t, extensiontest.BPFFS(t)+"/agent", "-extension-points=pod")
+	flags := h.prepareExtension(t, extensiontest.BPFFS(t)+"/agent", "-extension-points=pod")
 	typo := &extensiontest.Extension{Hooks: []extension.Hook{{Entrypoint: "to-pod", Kind: datapath.Pre}}}
 	extensiontest.Start(t, h.path("x", "guard", extension.SocketName), typo.Serve)
 
 	h.start(t, flags...)
 	h.awaitPlugins(t)
 	h.addPod(t, "web")
-	h.status(t, func(r report) bool { return finding("extension-idle", "guard").in(findingsAt(r.Findings, "advisory")) })
-	require.Contains(t, h.cli(t, exitOK, "status"), "does not hook anything")
+	h.awaitStatus(t, func(r report) bool {
+		return finding{Code: codes.ExtensionIdle, Subject: "guard"}.in(findingsAt(r.Findings, "advisory"))
+	})
+	require.Contains(t, h.runCommand(t, exitOK, "status"), "does not hook anything")
 }
 
 func TestStatusListsHooks(t *testing.T) {
 	long(t)
 	h := newHost(t)
-	flags := h.guarded(t, extensiontest.BPFFS(t)+"/agent", "-extension-points=pod,device")
+	flags := h.prepareExtension(t, extensiontest.BPFFS(t)+"/agent", "-extension-points=pod,device")
 	extensiontest.Start(t, h.path("x", "guard", extension.SocketName), (&extensiontest.Extension{
 		Version: "2 beta", Deny: true, Hooks: []extension.Hook{{Entrypoint: "to_pod", Kind: datapath.Pre, Name: "deny"}},
 	}).Serve)
@@ -195,7 +207,7 @@ func TestStatusListsHooks(t *testing.T) {
 	require.NoError(t, web.add(t))
 	web.requireCutOff(t, plain.ips[0], "the hook denies")
 
-	h.hooked(t, extension.Unused, 1, "device")
+	h.awaitHooks(t, extension.Unused, "device")
 	require.Regexp(t, strings.ReplaceAll(`
 EXTENSION POLICY VERSION PROCESS PLACES
 guard Eventually "2\\x20beta" up attached=2,unused=1
@@ -204,33 +216,34 @@ PLACE INTERFACE STATE ENTRYPOINT HOOK KIND RUNS TERMINATIONS
 device eth0 ready - - - - -
 pod/plain/eth0 \S+ ready to_pod guard/deny pre [1-9]\d* [1-9]\d*
 pod/shop/web-0 \S+ ready to_pod guard/deny pre \d+ \d+
-$`, " ", " +"), h.cli(t, exitOK, "status"))
-	require.Contains(t, h.cli(t, exitOK, "status", "-json"), `{"name":"extensions","columns":["EXTENSION",`)
+$`, " ", " +"), h.runCommand(t, exitOK, "status"))
+	require.Contains(t, h.runCommand(t, exitOK, "status", "-json"), `{"name":"extensions","columns":["EXTENSION",`)
 }
 
 // Warnings, the log and the errors of ADD name flags and tools, and not the fields of the packages.
 func TestAdviceIsForOperators(t *testing.T) {
 	long(t)
 	h := newHost(t)
-	xdp := attach.XDP{NetNS: h.ns.Path(), Interface: h.index(t, "eth0")}
-	other := foreign(t, xdp)
+	xdp := attach.XDP{NetNS: h.ns.Path(), Interface: h.linkIndex(t, "eth0")}
+	other := attachForeign(t, xdp)
 	programs, err := attach.Programs(xdp)
 	require.NoError(t, err)
 
-	h.start(t, h.guarded(t, extensiontest.BPFFS(t)+"/agent", "-extension-points=xdp")...)
+	h.startWithExtension(t, extensiontest.BPFFS(t)+"/agent", "-extension-points=xdp")
 	program := fmt.Sprint("program ", programs[0].ID)
-	h.awaitWarning(t, finding("entrypoints-not-attached", "xdp", program, "-extension-points"), true)
+	taken := finding{Code: codes.EntrypointsNotAttached, Subject: "xdp", Text: []string{program, "-extension-points"}}
+	h.awaitFinding(t, taken)
 	require.Contains(t, h.log(), "detach the program")
 	require.NotContains(t, h.log(), "Takeover")
 
 	require.NoError(t, other.Close())
-	h.awaitWarning(t, finding("entrypoints-not-attached", ""), false)
+	h.awaitNoFinding(t, finding{Code: codes.EntrypointsNotAttached})
 }
 
 func TestLimitForMaps(t *testing.T) {
 	long(t)
 	h := newHost(t)
-	flags := h.guarded(t, extensiontest.BPFFS(t)+"/agent", "-extension-points=pod", "-extension-policy=Always")
+	flags := h.prepareExtension(t, extensiontest.BPFFS(t)+"/agent", "-extension-points=pod", "-extension-policy=Always")
 	example := h.node.Logged(t, cnitest.Build(t, "github.com/cnikit/cnikit/examples/datapath-extension"),
 		"-socket", h.path("x", "ports", extension.SocketName), "-pods=65536")
 	h.launch(t, example)

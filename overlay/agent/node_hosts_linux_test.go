@@ -7,6 +7,7 @@ import (
 
 	"github.com/stretchr/testify/require"
 
+	"github.com/cnikit/cnikit/internal/codes"
 	"github.com/cnikit/cnikit/internal/test/rig"
 )
 
@@ -15,12 +16,12 @@ func TestAPodCIDRWithTheGatewayIsReported(t *testing.T) {
 	h := newHost(t, nodeA(), nodeB())
 	h.do(t, "ip address add 10.244.9.1/16 dev eth0", "ip route replace default via 10.244.9.254")
 	h.startReady(t, "-resync=200ms")
-	h.unwarned(t)
+	h.awaitNoFindings(t)
 
 	for gateway, node := range map[string]string{"10.244.1.1": `"a"`, "10.244.2.1": `"b"`} {
 		h.do(t, "ip route replace default via "+gateway+" dev eth0 onlink")
-		h.warned(t, finding("gateway-in-pod-cidr", gateway, node))
-		h.serves(t, strictProbe, "200 OK")
+		h.awaitOnlyFindings(t, finding{Code: codes.GatewayInPodCIDR, Subject: gateway, Text: []string{node}})
+		h.awaitPage(t, strictProbe, "200 OK")
 	}
 }
 
@@ -35,14 +36,14 @@ func TestLivenessFailsInAReplacedDirectory(t *testing.T) {
 			dirs := h.path("volume") + " " + h.path(mounted)
 			start := func() { h.startInMounts(t, "mkdir -p "+dirs+"; mount --bind "+dirs, h.pluginFlags(t)...) }
 			start()
-			h.serves(t, strictProbe, "200 OK")
+			h.awaitPage(t, strictProbe, "200 OK")
 
 			rig.Retry(t, "the agent has not refilled it", func() error { return replace(h.path("volume")) })
-			h.serves(t, "/healthz", "503 ", h.path(mounted)+" was deleted or moved")
+			h.awaitPage(t, "/healthz", "503 ", h.path(mounted)+" was deleted or moved")
 
 			h.stop(t)
 			start()
-			h.serves(t, strictProbe, "200 OK")
+			h.awaitPage(t, strictProbe, "200 OK")
 		})
 	}
 }
@@ -52,11 +53,11 @@ func TestAnAgentThatWasNeverReadyExitsInAReplacedDirectory(t *testing.T) {
 	h := newHost(t, nodeB())
 	dirs := h.path("volume") + " " + h.path("net.d")
 	h.startInMounts(t, "mkdir -p "+dirs+"; mount --bind "+dirs)
-	h.serves(t, "/readyz", "503 ")
+	h.awaitPage(t, "/readyz", "503 ")
 
 	require.NoError(t, os.Remove(h.path("volume")))
-	h.serves(t, "/readyz", "connection refused")
-	h.logs(t, h.path("net.d")+" was deleted or moved", 1)
+	h.awaitPage(t, "/readyz", "connection refused")
+	h.awaitLog(t, h.path("net.d")+" was deleted or moved", 1)
 }
 
 // The hosts have Docker's FORWARD policy. The rules imitate kube-proxy's nftables mode for an address that MetalLB
@@ -68,7 +69,7 @@ func TestBesideALoadBalancerAndADNSCache(t *testing.T) {
 	for _, h := range c.hosts {
 		h.do(t, "iptables -P FORWARD DROP")
 	}
-	a := c.up(t, "-accept-forward").hosts[0]
+	a := c.start(t, "-accept-forward").hosts[0]
 	local, remote := c.pods[0], c.pods[1]
 
 	client := joinHost(t, c.underlay, "client", "192.0.2.9/24")

@@ -17,21 +17,21 @@ func TestTheAgentAnswers(t *testing.T) {
 	h := newHost(t)
 	busy := listen(t, h.ns, "tcp", defaultHTTP)
 	h.start(t, "-log-format", "json", "-conflist-template", h.path("absent"))
-	h.logs(t, "address already in use", 1)
+	h.awaitLog(t, "address already in use", 1)
 	h.awaitSocket(t)
-	assert.Regexp(t, "(?s)node a: not ready: .*another program has the port", h.cli(t, exitFindings, "status"))
+	assert.Regexp(t, "(?s)node a: not ready: .*another program has the port", h.runCommand(t, exitFindings, "status"))
 
 	require.NoError(t, busy.Close())
-	h.serves(t, "/healthz", "200 OK")
-	h.serves(t, "/readyz", "503 ", "topology.json")
-	h.serves(t, "/metrics", "source_up 0", "source_errors_total 1", "cnikit_agent_ready 0")
-	assert.Regexp(t, `\ncnikit_agent_info\{.*version="\S+"\} 1`, h.serves(t, "/metrics", "200 OK"))
+	h.awaitPage(t, "/healthz", "200 OK")
+	h.awaitPage(t, "/readyz", "503 ", "topology.json")
+	h.awaitPage(t, "/metrics", "source_up 0", "source_errors_total 1", "cnikit_agent_ready 0")
+	assert.Regexp(t, `\ncnikit_agent_info\{.*version="\S+"\} 1`, h.awaitPage(t, "/metrics", "200 OK"))
 
-	h.publish(t, nodeA(), nodeB(), member("c", "192.0.2.2", "10.244.3.0/24", "fd00:3::/64"))
-	h.serves(t, "/readyz", "200 OK\nok\n")
-	h.status(t, isSettled)
+	h.publish(t, nodeA(), nodeB(), newNode("c", "192.0.2.2", "10.244.3.0/24", "fd00:3::/64"))
+	h.awaitPage(t, "/readyz", "200 OK\nok\n")
+	h.awaitStatus(t, isSettled)
 	h.causeDrift(t)
-	h.serves(t, "/metrics", `peers{path="tunnel"} 1`, `problems{kind="duplicate-address"} 1`, "source_up 1")
+	h.awaitPage(t, "/metrics", `peers{path="tunnel"} 1`, `problems{kind="duplicate-address"} 1`, "source_up 1")
 	assert.Regexp(t, `^node a: ready, device cnikit.5000, MTU 1450
 problem: node "c": .*
 
@@ -39,16 +39,16 @@ NAME +ADDRESSES +POD CIDRS +PATH +LAST CHANGE +PROBLEMS
 a +192.0.2.1 +10.244.1.0/24,fd00:1::/64 +self +\w+s +-
 b +192.0.2.2 +10.244.2.0/24,fd00:2::/64 +tunnel +\w+s +-
 c +- +- +none +- +duplicate-address
-$`, h.cli(t, exitOK, "status"))
+$`, h.runCommand(t, exitOK, "status"))
 
-	assert.Contains(t, h.cli(t, exitOK, "status", "-json"), `{"version":1,"node":"a"`)
-	brief := h.cli(t, exitOK, "status", "-json", "-brief") // for kubectl-cnikit
+	assert.Contains(t, h.runCommand(t, exitOK, "status", "-json"), `{"version":1,"node":"a"`)
+	brief := h.runCommand(t, exitOK, "status", "-json", "-brief") // for kubectl-cnikit
 	assert.Contains(t, brief, `"problems":[{`)
 	assert.NotContains(t, brief, `"nodes":`)
-	assert.JSONEq(t, `{"127.0.0.1":{"addresses":["127.0.0.1"]}}`, h.exits(t, exitOK, "echo", "-resolve=127.0.0.1"))
+	assert.JSONEq(t, `{"127.0.0.1":{"addresses":["127.0.0.1"]}}`, h.runProgram(t, exitOK, "echo", "-resolve=127.0.0.1"))
 
-	h.serves(t, "/debug/pprof/goroutine", "404 ")
-	h.serves(t, "/status", "404 ")
+	h.awaitPage(t, "/debug/pprof/goroutine", "404 ")
+	h.awaitPage(t, "/status", "404 ")
 	assert.Contains(t, fetch(unixTransport(h.socket()), "/debug/pprof/goroutine?debug=1"), "goroutine profile")
 	assert.Contains(t, fetch(unixTransport(h.socket()), "/debug/pprof/profile?seconds=0"), "200 OK\n\x1f\x8b")
 	info, err := os.Stat(h.socket())
@@ -59,12 +59,12 @@ $`, h.cli(t, exitOK, "status"))
 	for line := range strings.Lines(h.log()) {
 		assert.True(t, json.Valid([]byte(line)), line)
 	}
-	assert.Regexp(t, `(?s)node a: unknown; last report: ready.*the agent does not answer`, h.cli(t, exitFailed, "status"))
+	assert.Regexp(t, `(?s)node a: unknown; last report: ready.*the agent does not answer`, h.runCommand(t, exitFailed, "status"))
 
 	h.publishText(t, "{")
 	h.start(t, "-cache-file=")
-	h.serves(t, "/readyz", "503 ", "has not reconciled the node yet")
-	h.cli(t, exitOK, "ready")
+	h.awaitPage(t, "/readyz", "503 ", "has not reconciled the node yet")
+	h.runCommand(t, exitOK, "ready")
 
 	h.awaitSocket(t)
 	h.stop(t)
@@ -74,11 +74,11 @@ $`, h.cli(t, exitOK, "status"))
 // causeDrift deletes a route until a repair is counted. A repair after an interrupted dump is not.
 func (h *host) causeDrift(t *testing.T) {
 	counted := regexp.MustCompile(`drift_repaired_total\{target="vxlan routes"\} [1-9]`)
-	for began := time.Now(); !counted.MatchString(h.serves(t, "/metrics", "200 OK")); time.Sleep(10 * step) {
+	for began := time.Now(); !counted.MatchString(h.awaitPage(t, "/metrics", "200 OK")); time.Sleep(10 * step) {
 		require.Less(t, time.Since(began), patience)
-		h.routes(t, []string{"10.244.2.0/24"}, nil)
+		h.awaitRoutes(t, routes{present: []string{"10.244.2.0/24"}})
 		h.do(t, "ip route del 10.244.2.0/24")
-		h.routes(t, []string{"10.244.2.0/24"}, nil)
+		h.awaitRoutes(t, routes{present: []string{"10.244.2.0/24"}})
 	}
 }
 
@@ -86,19 +86,19 @@ func TestProbeFindsAFirewallBetweenNodes(t *testing.T) {
 	long(t)
 	c := newCluster(t, 3)
 	a, b := c.hosts[0], c.hosts[1]
-	c.up(t, "-probe-interval", "1s", "-probe-peers", "1")
+	c.start(t, "-probe-interval", "1s", "-probe-peers", "1")
 
 	for value, rule := range map[string]string{
 		"10.244.2.0": "iptables -I INPUT -p udp --dport 4789 -j DROP",
 		"fd00:2::":   "ip6tables -I INPUT -i cnikit.5000 -j DROP",
 	} {
 		b.do(t, rule)
-		r := a.status(t, func(r report) bool { return len(r.Problems) == 1 && r.Problems[0].Value == value })
+		r := a.awaitStatus(t, func(r report) bool { return len(r.Problems) == 1 && r.Problems[0].Value == value })
 		assert.True(t, r.Ready)
 		assert.Contains(t, r.Problems[0].Message, "UDP port 4789 between 192.0.2.1 and 192.0.2.2")
-		a.serves(t, "/metrics", "cnikit_probe_unreachable_peers 1", `problems{kind="unreachable"} 1`)
+		a.awaitPage(t, "/metrics", "cnikit_probe_unreachable_peers 1", `problems{kind="unreachable"} 1`)
 
 		b.do(t, strings.Replace(rule, "-I", "-D", 1))
-		a.status(t, func(r report) bool { return len(r.Problems) == 0 })
+		a.awaitStatus(t, func(r report) bool { return len(r.Problems) == 0 })
 	}
 }

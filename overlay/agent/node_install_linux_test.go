@@ -10,6 +10,7 @@ import (
 	"github.com/stretchr/testify/require"
 
 	"github.com/cnikit/cnikit/cni/cnitest"
+	"github.com/cnikit/cnikit/internal/codes"
 )
 
 func TestInstall(t *testing.T) {
@@ -50,7 +51,7 @@ func TestRunNeedsThePluginsThatItIsToKeep(t *testing.T) {
 	image := imageDir(t)
 	require.NoError(t, os.Remove(filepath.Join(image, "cnikit-ipam")))
 
-	cmd := h.command(t, "run", "-node", "a", "-bin-dir", h.path("bin"), "-executables", image)
+	cmd := h.prepare(t, "run", "-node", "a", "-bin-dir", h.path("bin"), "-executables", image)
 	require.Error(t, cmd.Run())
 	assert.Contains(t, h.log(),
 		`cnikit-agent: -executables="`+image+`": lacks cnikit-ipam; give the directory that has the plugins`)
@@ -105,11 +106,15 @@ func TestTheConflistWaitsForThePlugins(t *testing.T) {
 
 	h.publish(t, nodeA())
 	h.start(t, h.pluginFlags(t, "-resync", "50ms")...)
-	h.notReadyFor(t, finding("target-failing", "executables", foreign, "cnikit-agent install -replace"))
+	failing := finding{
+		Code: codes.TargetFailing, Subject: "executables",
+		Text: []string{foreign, "cnikit-agent install -replace"},
+	}
+	h.awaitFirstNotReady(t, failing)
 	assert.NoFileExists(t, h.conflist())
 
 	require.NoError(t, os.Remove(foreign))
-	h.status(t, isReady)
+	h.awaitStatus(t, isReady)
 	assert.FileExists(t, h.conflist())
 	require.NoError(t, h.runtimeStatus(t))
 }

@@ -5,6 +5,8 @@ import (
 
 	"github.com/stretchr/testify/assert"
 	"github.com/stretchr/testify/require"
+
+	"github.com/cnikit/cnikit/internal/codes"
 )
 
 func TestAgentFollowsTheNodesOfAnAPIServer(t *testing.T) {
@@ -12,16 +14,19 @@ func TestAgentFollowsTheNodesOfAnAPIServer(t *testing.T) {
 	h := newHost(t)
 	api := newAPIServer(t, h, nodeA(), nodeB())
 	h.startOn(t, api)
-	r := h.status(t, isReady)
+	r := h.awaitStatus(t, isReady)
 	assert.Empty(t, r.Source)
 	assert.FileExists(t, h.conflist())
-	h.routes(t, []string{"10.244.2.0/24", "fd00:2::/64"}, nil)
+	h.awaitRoutes(t, routes{present: []string{"10.244.2.0/24", "fd00:2::/64"}})
 
-	api.put(member("c", "192.0.2.3", "10.244.3.0/24", "fd00:3::/64"))
-	h.routes(t, []string{"10.244.2.0/24", "10.244.3.0/24", "fd00:3::/64"}, nil)
+	api.put(newNode("c", "192.0.2.3", "10.244.3.0/24", "fd00:3::/64"))
+	h.awaitRoutes(t, routes{present: []string{"10.244.2.0/24", "10.244.3.0/24", "fd00:3::/64"}})
 
 	api.Delete("nodes", "b")
-	h.routes(t, []string{"10.244.3.0/24", "fd00:3::/64"}, []string{"10.244.2.0/24", "fd00:2::/64"})
+	h.awaitRoutes(t, routes{
+		present: []string{"10.244.3.0/24", "fd00:3::/64"},
+		absent:  []string{"10.244.2.0/24", "fd00:2::/64"},
+	})
 }
 
 // If the API server is down, a ready node stays ready, and the status reports the error.
@@ -30,19 +35,19 @@ func TestAgentOutlivesTheAPIServer(t *testing.T) {
 	h := newHost(t)
 	api := newAPIServer(t, h, nodeA(), nodeB())
 	h.startOn(t, api)
-	h.status(t, isSettled)
+	h.awaitStatus(t, isSettled)
 	before := h.state(t)
 
 	api.endpoint.Down()
-	r := h.status(t, func(r report) bool { return len(r.Source) > 0 })
+	r := h.awaitStatus(t, func(r report) bool { return len(r.Source) > 0 })
 	assert.True(t, r.Ready)
 	requireFinding(t, findingsAt(r.Findings, "source"), apiServerDown())
 	require.Empty(t, before.Diff(h.state(t)))
 
-	api.put(member("c", "192.0.2.3", "10.244.3.0/24", "fd00:3::/64"))
+	api.put(newNode("c", "192.0.2.3", "10.244.3.0/24", "fd00:3::/64"))
 	api.endpoint.Up()
-	h.routes(t, []string{"10.244.2.0/24", "10.244.3.0/24", "fd00:3::/64"}, nil)
-	h.status(t, func(r report) bool { return r.Ready && len(r.Source) == 0 })
+	h.awaitRoutes(t, routes{present: []string{"10.244.2.0/24", "10.244.3.0/24", "fd00:3::/64"}})
+	h.awaitStatus(t, func(r report) bool { return r.Ready && len(r.Source) == 0 })
 }
 
 func TestAgentReportsAMissingAPIServer(t *testing.T) {
@@ -52,13 +57,13 @@ func TestAgentReportsAMissingAPIServer(t *testing.T) {
 	api.endpoint.Down()
 
 	h.startOn(t, api)
-	r := h.notReadyFor(t, apiServerDown())
+	r := h.awaitFirstNotReady(t, apiServerDown())
 	assert.Contains(t, r.Reason, api.endpoint.Address)
 	assert.Equal(t, []string{r.Reason}, r.Source)
 	assert.NoFileExists(t, h.conflist())
 
 	api.endpoint.Up()
-	h.status(t, func(r report) bool { return r.Ready && len(r.Source) == 0 })
+	h.awaitStatus(t, func(r report) bool { return r.Ready && len(r.Source) == 0 })
 	assert.FileExists(t, h.conflist())
 }
 
@@ -68,16 +73,16 @@ func TestANodeThatIsDeletedKeepsItsDataPath(t *testing.T) {
 	h := newHost(t)
 	api := newAPIServer(t, h, nodeA(), nodeB())
 	h.startOn(t, api)
-	h.status(t, isSettled)
+	h.awaitStatus(t, isSettled)
 	before := h.state(t)
 
 	api.Delete("nodes", "a")
-	h.notReadyFor(t, finding("node-problem", "a", `which are "b"`))
+	h.awaitFirstNotReady(t, finding{Code: codes.NodeProblem, Subject: "a", Text: []string{`which are "b"`}})
 	assert.FileExists(t, h.conflist())
 	assert.Empty(t, before.Diff(h.state(t)))
 
 	api.put(nodeA())
-	h.status(t, isSettled)
+	h.awaitStatus(t, isSettled)
 	assert.Empty(t, before.Diff(h.state(t)))
 }
 
@@ -88,7 +93,7 @@ func TestAgentNeedsAUsableKubeconfig(t *testing.T) {
 		"no-such-file": {"-source", "kube", "-kubeconfig", "/no-such-file"},
 		"KUBERNETES_SERVICE_HOST and KUBERNETES_SERVICE_PORT are not set": {"-source", "kube"},
 	} {
-		cmd := h.command(t, append([]string{"run", "-node", "a"}, flags...)...)
+		cmd := h.prepare(t, append([]string{"run", "-node", "a"}, flags...)...)
 		cmd.Env = []string{"PATH=/"}
 		require.Error(t, cmd.Run())
 		assert.Contains(t, h.log(), want)

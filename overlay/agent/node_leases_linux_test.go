@@ -24,14 +24,14 @@ func TestAnAgentFollowsTheNodesWhileTheLeasesAreLocked(t *testing.T) {
 	long(t)
 	h := newHost(t, nodeA())
 	h.start(t)
-	h.status(t, isSettled)
+	h.awaitStatus(t, isSettled)
 	h.stop(t)
 
 	h.lockLeases(t)
 	h.publish(t, nodeA(), nodeB())
 	h.start(t)
-	h.routes(t, nodeB().PodCIDRs, nil)
+	h.awaitRoutes(t, routes{present: nodeB().PodCIDRs})
 
 	h.publish(t, nodeA())
-	h.routes(t, nil, nodeB().PodCIDRs)
+	h.awaitRoutes(t, routes{absent: nodeB().PodCIDRs})
 }

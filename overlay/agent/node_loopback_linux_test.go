@@ -9,12 +9,13 @@ import (
 	"github.com/stretchr/testify/require"
 
 	"github.com/cnikit/cnikit/cni/chain"
+	"github.com/cnikit/cnikit/internal/codes"
 )
 
 const foreignScript = "#!/bin/sh\n"
 
-// runsLoopback makes the call of containerd.
-func (h *host) runsLoopback(t *testing.T) {
+// requireLoopback makes the call of containerd.
+func (h *host) requireLoopback(t *testing.T) {
 	t.Helper()
 	list, err := chain.Parse([]byte(`{"cniVersion": "0.3.1", "name": "cni-loopback", "plugins": [{"type": "loopback"}]}`))
 	require.NoError(t, err)
@@ -32,23 +33,23 @@ func TestAgentKeepsLoopbackUntilAnotherComes(t *testing.T) {
 	path := h.path("bin", loopbackType)
 	h.publish(t, nodeA())
 	h.start(t, "-bin-dir", h.path("bin"), "-executables", image)
-	require.Empty(t, h.status(t, isSettled).Warnings)
-	h.runsLoopback(t)
+	require.Empty(t, h.awaitStatus(t, isSettled).Warnings)
+	h.requireLoopback(t)
 	require.NotContains(t, readText(t, h.path("bin", ".cnikit-agent.cnikit-installed")), loopbackType,
 		"earlier agents read this record")
 
 	h.replaceExecutable(t, loopbackType, foreignScript, 0o644)
-	h.awaitWarning(t, finding("loopback-missing", loopbackType), true)
+	h.awaitFinding(t, finding{Code: codes.LoopbackMissing, Subject: loopbackType})
 
 	require.NoError(t, os.Chmod(path, 0o755))
-	h.awaitWarning(t, finding("loopback-missing", ""), false)
-	h.status(t, isSettled)
+	h.awaitNoFinding(t, finding{Code: codes.LoopbackMissing})
+	h.awaitStatus(t, isSettled)
 	h.install(t, exitOK, "-executables", image, "-replace")
 	require.Equal(t, foreignScript, readText(t, path))
 
 	require.NoError(t, os.Remove(path))
 	awaitFile(t, path)
-	h.runsLoopback(t)
+	h.requireLoopback(t)
 }
 
 func TestUninstallLeavesLoopbackToAnotherNetwork(t *testing.T) {
@@ -56,7 +57,7 @@ func TestUninstallLeavesLoopbackToAnotherNetwork(t *testing.T) {
 	for _, left := range []string{"", "loopback\n"} {
 		h := newHost(t)
 		h.install(t, exitOK, "-executables", imageDir(t))
-		h.runsLoopback(t)
+		h.requireLoopback(t)
 		if left != "" {
 			h.put(t, "net.d/10-flannel.conflist", "{}")
 		}
@@ -89,7 +90,7 @@ func TestPluginsThatOtherMeansInstall(t *testing.T) {
 
 	h.publish(t, nodeA())
 	h.startInMounts(t, mount)
-	r := h.status(t, isSettled)
+	r := h.awaitStatus(t, isSettled)
 	assert.Empty(t, r.Warnings, "the plugins may be anywhere")
 	assert.Contains(t, r.Features["hostPorts"], "hostPort of pods is ignored")
 	assert.NotContains(t, readText(t, h.conflist()), portmapType)
@@ -97,19 +98,19 @@ func TestPluginsThatOtherMeansInstall(t *testing.T) {
 
 	h.install(t, exitOK, "-executables", imageDir(t), "-bin-dir", bin)
 	h.startInMounts(t, mount)
-	fileShows(t, h.conflist(), portmapType, 1)
+	awaitFileText(t, h.conflist(), portmapType, 1)
 
-	for name, warning := range map[string]cause{
-		portmapType: finding("host-ports-ignored", ""), loopbackType: finding("loopback-missing", ""),
+	for name, warning := range map[string]finding{
+		portmapType: {Code: codes.HostPortsIgnored}, loopbackType: {Code: codes.LoopbackMissing},
 	} {
-		h.awaitWarning(t, warning, false)
+		h.awaitNoFinding(t, warning)
 		require.NoError(t, os.Remove(filepath.Join(bin, name)))
-		h.awaitWarning(t, warning, true)
+		h.awaitFinding(t, warning)
 	}
-	fileShows(t, h.conflist(), portmapType, 0)
+	awaitFileText(t, h.conflist(), portmapType, 0)
 	h.stop(t)
 
-	require.Error(t, h.inMounts(t, mount,
+	require.Error(t, h.prepareInMounts(t, mount,
 		append([]string{"check"}, h.fileFlags()...)...).Run())
 	assert.Regexp(t,
 		`\nFAIL +plugins +/opt/cni/bin .*\[loopback-missing\]\nFAIL +plugins .*\[host-ports-ignored\]`,

@@ -93,7 +93,7 @@ cnikit_policy_audited_packets_total{direction="ingress",pod_namespace="shop"} 1
 }
 
 func scrapeHealthyAndDamaged(t *testing.T) (healthy, damaged string) {
-	c := newCluster(t, 2).up(t)
+	c := newCluster(t, 2).start(t)
 	a, b := c.hosts[0], c.hosts[1]
 	a.stop(t)
 	a.start(t, "-probe-interval=1s", "-gc-interval=1h", "-check-interval=1h", "-result-cache", a.path("libcni"))
@@ -101,7 +101,7 @@ func scrapeHealthyAndDamaged(t *testing.T) (healthy, damaged string) {
 	unsettled := regexp.MustCompile(`^$|"answered"\} 0|round_duration_seconds_count 0|state="failing".* [1-9]`)
 	for began := time.Now(); unsettled.MatchString(healthy); time.Sleep(10 * step) {
 		require.Less(t, time.Since(began), patience, healthy)
-		healthy = a.serves(t, "/metrics", "cnikit_agent_ready 1", "source_up 1",
+		healthy = a.awaitPage(t, "/metrics", "cnikit_agent_ready 1", "source_up 1",
 			"cnikit_agent_warnings 0", "unreachable_peers 0", `addresses{family="ipv4",state="free"} 252`)
 	}
 
@@ -111,12 +111,12 @@ func scrapeHealthyAndDamaged(t *testing.T) (healthy, damaged string) {
 	}
 	a.put(t, "net.d/00-other.conf", "{}")
 	a.causeDrift(t)
-	a.publish(t, append(c.nodes, member("c", "192.0.2.2", "10.244.3.0/24", "fd00:3::/64"))...)
-	a.serves(t, "/metrics", "unreachable_peers 1", `{kind="duplicate-address"} 1`, "cnikit_agent_warnings 1",
+	a.publish(t, append(c.nodes, newNode("c", "192.0.2.2", "10.244.3.0/24", "fd00:3::/64"))...)
+	a.awaitPage(t, "/metrics", "unreachable_peers 1", `{kind="duplicate-address"} 1`, "cnikit_agent_warnings 1",
 		`addresses{family="ipv4",state="used"} 241`)
 
 	a.publishText(t, "{")
 	a.do(t, "ip link del eth0")
-	return healthy, a.serves(t, "/metrics", "cnikit_agent_ready 0", "source_up 0",
+	return healthy, a.awaitPage(t, "/metrics", "cnikit_agent_ready 0", "source_up 0",
 		`keys{state="failing",target="vxlan device"} 1`)
 }

@@ -11,6 +11,7 @@ import (
 	"github.com/stretchr/testify/require"
 
 	"github.com/cnikit/cnikit/cni/cnitest"
+	"github.com/cnikit/cnikit/internal/codes"
 	"github.com/cnikit/cnikit/overlay"
 	"github.com/cnikit/cnikit/overlay/kube"
 )
@@ -40,7 +41,7 @@ func (s natSite) add(t *testing.T, number int, site string) *host {
 	s.router.do(t, "ip addr add "+public+"/24 dev eth0")
 	s.router.do(t, "iptables -t nat -A PREROUTING -i eth0 -d "+public+" -j DNAT --to "+private)
 	s.router.do(t, "iptables -t nat -A POSTROUTING -o eth0 -s "+private+" -j SNAT --to "+public)
-	n := member(string(rune('a'+i-1)), public, fmt.Sprintf("10.244.%d.0/24", i), fmt.Sprintf("fd00:%d::/64", i))
+	n := newNode(string(rune('a'+i-1)), public, fmt.Sprintf("10.244.%d.0/24", i), fmt.Sprintf("fd00:%d::/64", i))
 	n.Addresses, n.Site = append(n.Addresses, private), site
 	h := joinHost(t, s.link, n.Name, private+"/24")
 	h.do(t, "ip route add default via 172.16.0.1")
@@ -49,14 +50,14 @@ func (s natSite) add(t *testing.T, number int, site string) *host {
 	return h
 }
 
-// apart moves the private address of a node from Addresses to Private.
-func apart(n overlay.Node) overlay.Node {
+// splitAddresses moves the private address of a node from Addresses to Private.
+func splitAddresses(n overlay.Node) overlay.Node {
 	n.Addresses, n.Private = n.Addresses[:1], n.Addresses[1:]
 	return n
 }
 
-// seenFrom returns the source address with which a datagram of a pod arrives at an address of a host.
-func (h *host) seenFrom(t *testing.T, p *pod, address string) string {
+// observeSource returns the source address with which a datagram of a pod arrives at an address of a host.
+func (h *host) observeSource(t *testing.T, p *pod, address string) string {
 	return deliver(t, p.ns, h.ns, netip.MustParseAddr(address), []byte("x")).String()
 }
 
@@ -64,19 +65,19 @@ func TestANodeBehindNAT(t *testing.T) {
 	t.Parallel()
 	c := newCluster(t, 1)
 	a, b := c.hosts[0], c.newSite(t, 1, 1500).add(t, 2, "")
-	c.up(t)
-	a.status(t, isHealthy)
-	b.status(t, isHealthy)
+	c.start(t)
+	a.awaitStatus(t, isHealthy)
+	b.awaitStatus(t, isHealthy)
 	requireMTU(t, 1450, c.pods...)
-	assert.Equal(t, "192.0.2.12", a.seenFrom(t, c.pods[1], "192.0.2.1"), "pods are masqueraded")
+	assert.Equal(t, "192.0.2.12", a.observeSource(t, c.pods[1], "192.0.2.1"), "pods are masqueraded")
 
 	b.awaitSocket(t)
-	assert.Regexp(t, `\nb +172.16.0.2,public=192.0.2.12 .* self `, b.cli(t, exitOK, "status"))
+	assert.Regexp(t, `\nb +172.16.0.2,public=192.0.2.12 .* self `, b.runCommand(t, exitOK, "status"))
 	assert.Contains(t, b.log(), "counts as behind NAT")
 	r := b.check(t, exitOK)
-	r.has(t, "note", "nodes", finding("behind-nat", "", "192.0.2.12", "172.16.0.2"))
-	r.has(t, "ok", "peers", finding("", "", "1 of 1 "))
-	assert.False(t, finding("tunnel-tracked", "").in(r.of("note", "firewall")))
+	r.require(t, "note", "nodes", finding{Code: codes.BehindNAT, Text: []string{"192.0.2.12", "172.16.0.2"}})
+	r.require(t, "ok", "peers", finding{Text: []string{"1 of 1 "}})
+	assert.False(t, finding{Code: codes.TunnelTracked}.in(r.of("note", "firewall")))
 
 	// It boots without its source, and gets its address late.
 	b.kill(t)
@@ -85,16 +86,16 @@ func TestANodeBehindNAT(t *testing.T) {
 	require.NoError(t, os.Remove(b.statusFile()))
 	require.NoError(t, os.Remove(b.path("topology.json")))
 	b.start(t)
-	b.awaitReason(t, finding("underlay-address", ""))
+	b.awaitNotReady(t, finding{Code: codes.UnderlayAddress})
 	b.do(t, "ip addr add 172.16.0.2/24 dev eth0")
 	b.do(t, "ip route add default via 172.16.0.1")
-	require.True(t, b.status(t, isReady).Stale)
+	require.True(t, b.awaitStatus(t, isReady).Stale)
 	c.requireMesh(t)
 
 	// The source has another private address than the host.
 	c.nodes[1].Addresses[1] = "172.16.0.9"
 	c.publish(t)
-	b.status(t, func(r report) bool { return strings.Contains(fmt.Sprint(r), "no link of this node has") })
+	b.awaitStatus(t, func(r report) bool { return strings.Contains(fmt.Sprint(r), "no link of this node has") })
 }
 
 func TestTwoSitesWithOnePrivateRange(t *testing.T) {
@@ -105,23 +106,23 @@ func TestTwoSitesWithOnePrivateRange(t *testing.T) {
 			c := newCluster(t, 1)
 			east, west := c.newSite(t, 1, 1400), c.newSite(t, 2, 1400)
 			b, _, d := east.add(t, 2, "east"), east.add(t, 3, "east"), west.add(t, 2, "west")
-			c.nodes[2] = apart(c.nodes[2])
+			c.nodes[2] = splitAddresses(c.nodes[2])
 			outsider := joinHost(t, west.link, "outsider", "172.16.0.3/24")
 
-			c.up(t, "-direct="+direct)
+			c.start(t, "-direct="+direct)
 			for _, h := range c.hosts {
-				h.status(t, isHealthy)
+				h.awaitStatus(t, isHealthy)
 			}
 			requireMTU(t, 1350, c.pods[1:]...)
 
-			b.shows(t, "bridge fdb show dev cnikit.5000", "dst 172.16.0.3 ", 1) // IPv6 pods need the tunnel in any case
-			b.shows(t, "ip route", "10.244.3.0/24 via 172.16.0.3 dev eth0", map[string]int{"same-link": 1}[direct])
-			assert.Equal(t, "172.16.0.2", c.hosts[2].seenFrom(t, c.pods[1], "172.16.0.3"))
+			b.awaitOutput(t, "bridge fdb show dev cnikit.5000", "dst 172.16.0.3 ", 1) // IPv6 pods need the tunnel in any case
+			b.awaitOutput(t, "ip route", "10.244.3.0/24 via 172.16.0.3 dev eth0", map[string]int{"same-link": 1}[direct])
+			assert.Equal(t, "172.16.0.2", c.hosts[2].observeSource(t, c.pods[1], "172.16.0.3"))
 			assert.NotContains(t, d.do(t, "ip neigh"), "172.16.0.3", "it has sent to the outsider")
 
 			vxlanHeader := []byte{8, 0, 0, 0, 0, 0x13, 0x88, 0}
 			sendDatagram(t, outsider.ns, netip.MustParseAddrPort("172.16.0.2:4789"), append(vxlanHeader, make([]byte, 60)...))
-			d.shows(t, "nft list set inet cnikit_overlay_cnikit strangers4", "172.16.0.3", 1)
+			d.awaitOutput(t, "nft list set inet cnikit_overlay_cnikit strangers4", "172.16.0.3", 1)
 		})
 	}
 }
@@ -133,17 +134,17 @@ func TestKubernetesNodesBehindNAT(t *testing.T) {
 	site := c.newSite(t, 1, 1500)
 	a, b, h := c.hosts[0], site.add(t, 2, ""), site.add(t, 3, "")
 	c.nodes[0].Addresses, c.nodes[0].Private = []string{"192.0.2.1"}, []string{"192.0.2.1"} // its host has the ExternalIP
-	c.nodes[1], c.nodes[2].Addresses = apart(c.nodes[1]), []string{"172.16.0.3"}
+	c.nodes[1], c.nodes[2].Addresses = splitAddresses(c.nodes[1]), []string{"172.16.0.3"}
 	api := newAPIServer(t, a, c.nodes...)
 
 	const types = "-address-types=ExternalIP"
 	a.startOn(t, api, types)
 	b.startOn(t, api.alsoOn(b), types)
-	a.status(t, func(r report) bool { return strings.Contains(fmt.Sprint(r.Problems), `"172.16.0.3": is private`) })
+	a.awaitStatus(t, func(r report) bool { return strings.Contains(fmt.Sprint(r.Problems), `"172.16.0.3": is private`) })
 
 	h.startOn(t, api.alsoOn(h), types, "-advertise", "-public-address=192.0.2.13")
 	for _, h := range c.hosts {
-		h.status(t, isHealthy)
+		h.awaitStatus(t, isHealthy)
 		c.pods = append(c.pods, h.runPod(t, "first"))
 	}
 
@@ -167,11 +168,11 @@ func testReachesNAT(t *testing.T, other release) {
 	c := newCluster(t, 1)
 	h := c.hosts[0]
 	c.newSite(t, 1, 1500).add(t, 2, "east")
-	c.nodes[1] = apart(c.nodes[1])
+	c.nodes[1] = splitAddresses(c.nodes[1])
 	require.NoError(t, os.Remove(h.path("bin")))
 	c.publish(t)
 	h.takeOver(t, other, "conflist")
-	c.up(t)
+	c.start(t)
 
 	requireNoLoss(t, c.pods[0], c.pods[1], func() {
 		h.takeOver(t, thisRelease(t), "conflist")
@@ -181,6 +182,6 @@ func testReachesNAT(t *testing.T, other release) {
 		h.agent = nil
 		require.NoError(t, os.Remove(h.path("topology.json")))
 		h.takeOver(t, other, "conflist")
-		h.status(t, func(r report) bool { return r.Ready && r.Stale })
+		h.awaitStatus(t, func(r report) bool { return r.Ready && r.Stale })
 	})
 }

@@ -41,7 +41,7 @@ func TestAnOlderStoredTopologyDoesNotChangeTheDataPath(t *testing.T) {
 			for h, nodes := range map[*host][]overlay.Node{h: nodes, earlier: former} {
 				h.publish(t, nodes...)
 				h.start(t)
-				h.status(t, isSettled)
+				h.awaitStatus(t, isSettled)
 				h.stop(t)
 			}
 
@@ -52,14 +52,14 @@ func TestAnOlderStoredTopologyDoesNotChangeTheDataPath(t *testing.T) {
 			}
 			h.start(t, "-cache-file", earlier.path("leases", ".cnikit-topology-cnikit"))
 			if tc.node == 0 {
-				h.logs(t, "the data path has other values for the own node", 1)
+				h.awaitLog(t, "the data path has other values for the own node", 1)
 			}
-			h.routes(t, []string{"fd01:1::/64"}, nil)
-			h.status(t, func(r report) bool { return r.Ready && len(r.Source) > 0 && r.Stale == (tc.node != 0) })
+			h.awaitRoutes(t, routes{present: []string{"fd01:1::/64"}})
+			h.awaitStatus(t, func(r report) bool { return r.Ready && len(r.Source) > 0 && r.Stale == (tc.node != 0) })
 			require.Empty(t, before.Diff(h.state(t)))
 
 			h.publish(t, nodes...)
-			h.status(t, func(r report) bool { return isSettled(r) && len(r.Source)+len(r.Warnings) == 0 })
+			h.awaitStatus(t, func(r report) bool { return isSettled(r) && len(r.Source)+len(r.Warnings) == 0 })
 			require.Empty(t, before.Diff(h.state(t)))
 		})
 	}
@@ -76,7 +76,7 @@ func TestKillsDuringChurnLoseNoPacket(t *testing.T) {
 	h := c.hosts[0]
 	api := newAPIServer(t, h, slices.Concat(c.nodes, nodes)...)
 	h.startOn(t, api)
-	c.up(t)
+	c.start(t)
 
 	requireNoLoss(t, c.pods[0], c.pods[1], func() {
 		ctx, stop := context.WithCancel(t.Context())
@@ -87,20 +87,24 @@ func TestKillsDuringChurnLoseNoPacket(t *testing.T) {
 
 		for i := range kills {
 			h.kill(t)
-			api.setSilent(i%3 == 1)
+			if i%3 == 1 {
+				api.hang()
+			} else {
+				api.resume()
+			}
 			logged := len(h.log())
 			h.startOn(t, api)
 			awaited := []string{"msg=round", "the stored topology is in use", ""}[i%3]
-			h.logsAfter(t, logged, awaited)
+			h.awaitLogAfter(t, logged, awaited)
 			time.Sleep(rand.N(80 * time.Millisecond))
 		}
 
 		stop()
 		churning.Wait()
 		h.kill(t)
-		api.setSilent(false)
+		api.resume()
 		h.startOn(t, api)
-		h.requirePeers(t, append(nodes, c.nodes[1]))
+		h.awaitPeers(t, append(nodes, c.nodes[1]))
 	})
 }
 
@@ -122,8 +126,8 @@ func (s *apiServer) churn(ctx context.Context, nodes []overlay.Node) {
 	}
 }
 
-// requirePeers waits until the kernel has the entries of exactly these dual-stack nodes.
-func (h *host) requirePeers(t *testing.T, nodes []overlay.Node) {
+// awaitPeers waits until the kernel has the entries of exactly these dual-stack nodes.
+func (h *host) awaitPeers(t *testing.T, nodes []overlay.Node) {
 	t.Helper()
 	var want []string
 	for _, n := range nodes {

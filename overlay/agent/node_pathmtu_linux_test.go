@@ -5,6 +5,8 @@ import (
 	"testing"
 
 	"github.com/stretchr/testify/require"
+
+	"github.com/cnikit/cnikit/internal/codes"
 )
 
 func TestCheckNamesTheSizeThatPasses(t *testing.T) {
@@ -14,10 +16,10 @@ func TestCheckNamesTheSizeThatPasses(t *testing.T) {
 		overIPv6, onlyV6 bool // underlay, pods
 		mtu, passes      int
 	}{
-		{"VXLAN", "vxlan", false, false, 1450, 1386},
-		{"VXLAN with IPv6 only", "vxlan", true, true, 1430, 1366},
-		{"WireGuard", "wireguard", false, true, 1440, 1376},
-		{"WireGuard over IPv6", "wireguard", true, false, 1420, 1344}, // it pads packets to 16 bytes
+		{name: "VXLAN", backend: "vxlan", mtu: 1450, passes: 1386},
+		{name: "VXLAN with IPv6 only", backend: "vxlan", overIPv6: true, onlyV6: true, mtu: 1430, passes: 1366},
+		{name: "WireGuard", backend: "wireguard", onlyV6: true, mtu: 1440, passes: 1376},
+		{name: "WireGuard over IPv6", backend: "wireguard", overIPv6: true, mtu: 1420, passes: 1344}, // padded to 16 bytes
 	} {
 		t.Run(k.name, func(t *testing.T) {
 			t.Parallel()
@@ -38,21 +40,22 @@ func TestCheckNamesTheSizeThatPasses(t *testing.T) {
 				c.publishKeys(t)
 			}
 
-			a := c.up(t, "-backend="+k.backend).hosts[0]
+			a := c.start(t, "-backend="+k.backend).hosts[0]
 			a.awaitSocket(t)
-			a.unwarned(t)
-			a.check(t, exitOK).has(t, "ok", "path MTU", finding("", "", fmt.Sprint(k.mtu)))
+			a.awaitNoFindings(t)
+			a.check(t, exitOK).require(t, "ok", "path MTU", finding{Text: []string{fmt.Sprint(k.mtu)}})
 
 			c.hosts[1].do(t, "nft add table netdev wire; add chain netdev wire in "+
 				"{ type filter hook ingress device eth0 priority 0; }; add rule netdev wire in meta length > 1436 drop")
 			value := fmt.Sprint("-mtu=", k.passes)
-			a.check(t, exitFindings).has(t, "fail", "path MTU", finding("narrow-path", "b", value))
+			narrow := finding{Code: codes.NarrowPath, Subject: "b", Text: []string{value}}
+			a.check(t, exitFindings).require(t, "fail", "path MTU", narrow)
 
 			for _, h := range c.hosts {
 				h.restart(t, "-backend="+k.backend, value)
 			}
 			a.awaitSocket(t)
-			a.check(t, exitOK).has(t, "ok", "path MTU", finding("", "", fmt.Sprint(k.passes)))
+			a.check(t, exitOK).require(t, "ok", "path MTU", finding{Text: []string{fmt.Sprint(k.passes)}})
 		})
 	}
 }
@@ -60,7 +63,7 @@ func TestCheckNamesTheSizeThatPasses(t *testing.T) {
 // The agent refuses an MTU below 1280, so that advice would stop the rollout.
 func TestCheckAdvisesOnlyAnMTUThatTheAgentAccepts(t *testing.T) {
 	long(t)
-	c := newCluster(t, 2).up(t)
+	c := newCluster(t, 2).start(t)
 	a := c.hosts[0]
 	a.awaitSocket(t)
 

@@ -7,6 +7,8 @@ import (
 	"testing"
 
 	"github.com/stretchr/testify/require"
+
+	"github.com/cnikit/cnikit/internal/codes"
 )
 
 func TestNodeAddressesOnTheLoopback(t *testing.T) {
@@ -21,11 +23,11 @@ func TestNodeAddressesOnTheLoopback(t *testing.T) {
 				h.do(t, fmt.Sprintf("ip route add 198.51.100.%d via 192.0.2.%[1]d mtu 1400", 2-i))
 			}
 
-			requireMTU(t, 1350, c.up(t, "-direct="+direct).pods...)
+			requireMTU(t, 1350, c.start(t, "-direct="+direct).pods...)
 			if direct == "always" {
-				c.hosts[0].warned(t, finding("not-direct", "198.51.100.1", "loopback"))
+				c.hosts[0].awaitOnlyFindings(t, finding{Code: codes.NotDirect, Subject: "198.51.100.1", Text: []string{"loopback"}})
 			} else {
-				c.hosts[0].unwarned(t)
+				c.hosts[0].awaitNoFindings(t)
 			}
 		})
 	}
@@ -38,18 +40,18 @@ func TestRunningNodesLeaveIPv4OneAfterTheOther(t *testing.T) {
 		h.sysAdmin = true // the MTU of the running pods drops
 	}
 
-	for i, h := range c.up(t).hosts {
+	for i, h := range c.start(t).hosts {
 		c.nodes[i].Addresses = c.nodes[i].Addresses[1:]
 		c.publish(t)
-		h.status(t, func(r report) bool {
+		h.awaitStatus(t, func(r report) bool {
 			return strings.Contains(fmt.Sprint(r.Problems), fmt.Sprint("the last known, 192.0.2.", i+1))
 		})
 		h.do(t, "ip -4 addr flush dev eth0")
-		h.status(t, func(r report) bool { return r.Ready && r.MTU == 1430 })
+		h.awaitStatus(t, func(r report) bool { return r.Ready && r.MTU == 1430 })
 	}
 
 	for _, h := range c.hosts {
-		h.status(t, isHealthy)
+		h.awaitStatus(t, isHealthy)
 	}
 	c.requireMesh(t)
 }
@@ -61,7 +63,7 @@ func TestTheNodeAddressReachesPodsUnderAStrictFilter(t *testing.T) {
 	a := c.hosts[0]
 	a.setRPFilter(t, "all", "0")
 	a.setRPFilter(t, "eth0", "2")
-	server := c.up(t).pods[1]
+	server := c.start(t).pods[1]
 	listener := listen(t, server.ns, "tcp4", ":8080")
 	defer listener.Close()
 
@@ -82,7 +84,7 @@ func TestTheNodeAddressReachesPodsUnderAStrictFilter(t *testing.T) {
 
 	require.Equal(t, "192.0.2.1", seenSource(), "a connection that works keeps its source")
 	a.setRPFilter(t, "eth0", "1")
-	a.shows(t, "nft list ruleset", "rp_filter", 1)
+	a.awaitOutput(t, "nft list ruleset", "rp_filter", 1)
 	require.Equal(t, "10.244.1.0", seenSource())
 
 	// A marked connection must reach kube-proxy's rule, even if ours comes first.
@@ -90,6 +92,6 @@ func TestTheNodeAddressReachesPodsUnderAStrictFilter(t *testing.T) {
 	a.do(t, "nft add table proxy; add chain proxy post { type nat hook postrouting priority 101; }; "+
 		"add rule proxy post tcp dport 8080 snat to 10.244.1.1")
 	require.Equal(t, "10.244.1.1", seenSource())
-	a.unwarned(t)
+	a.awaitNoFindings(t)
 	c.requireMesh(t)
 }

@@ -20,18 +20,25 @@ import (
 	"github.com/cnikit/cnikit/datapath/attach"
 	"github.com/cnikit/cnikit/datapath/extension"
 	"github.com/cnikit/cnikit/datapath/extension/extensiontest"
+	"github.com/cnikit/cnikit/internal/codes"
 )
 
-// guarded returns the flags for an agent with plugins and the extension "guard", which runs.
-func (h *host) guarded(t *testing.T, root string, more ...string) []string {
+// prepareExtension publishes node a and starts the extension "guard". It returns the flags for an agent that installs
+// the plugins, uses the extension and keeps its pins in root.
+func (h *host) prepareExtension(t *testing.T, root string, more ...string) []string {
 	h.publish(t, nodeA())
 	extensiontest.Start(t, h.path("x", "guard", extension.SocketName), new(extensiontest.Extension).Serve)
 	flags := h.pluginFlags(t, "-extensions=directory", "-extension-dir", h.path("x"), "-extension-link", "-bpf-dir", root)
 	return append(flags, more...)
 }
 
-// inAgent runs a script in the mount namespace of the agent.
-func (h *host) inAgent(t *testing.T, script string) {
+// startWithExtension starts the extension "guard" and an agent that uses it.
+func (h *host) startWithExtension(t *testing.T, root string, flags ...string) {
+	h.start(t, h.prepareExtension(t, root, flags...)...)
+}
+
+// runInAgent runs a script in the mount namespace of the agent.
+func (h *host) runInAgent(t *testing.T, script string) {
 	out, err := h.ns.Command(t.Context(), cnitest.Tool(t, "nsenter"), "--mount",
 		"--target", strconv.Itoa(h.agent.Process.Pid), "sh", "-ec", script).CombinedOutput()
 	require.NoError(t, err, "%s", out)
@@ -40,15 +47,15 @@ func (h *host) inAgent(t *testing.T, script string) {
 func TestExtensionsOnAHostWithoutAUsableBPFFS(t *testing.T) {
 	long(t)
 	for name, c := range map[string]struct{ cover, code, policy string }{
-		"no bpffs":             {"mount -t tmpfs none", "bpffs-missing", "Eventually"},
-		"no bpffs with Always": {"mount -t tmpfs none", "bpffs-missing", "Always"},
-		"read-only bpffs":      {"mount -t bpf -o ro bpf", "extensions-unavailable", "BestEffort"},
+		"no bpffs":             {"mount -t tmpfs none", codes.BPFFSMissing, "Eventually"},
+		"no bpffs with Always": {"mount -t tmpfs none", codes.BPFFSMissing, "Always"},
+		"read-only bpffs":      {"mount -t bpf -o ro bpf", codes.ExtensionsUnavailable, "BestEffort"},
 	} {
 		t.Run(name, func(t *testing.T) {
 			t.Parallel()
 			h, dir := newHost(t), extensiontest.BPFFS(t)
-			h.startInMounts(t, c.cover+" "+dir, h.guarded(t, dir+"/agent", "-extension-policy", c.policy)...)
-			h.awaitWarning(t, finding(c.code, ""), true)
+			h.startInMounts(t, c.cover+" "+dir, h.prepareExtension(t, dir+"/agent", "-extension-policy", c.policy)...)
+			h.awaitFinding(t, finding{Code: c.code})
 			h.awaitPlugins(t)
 
 			web, brief := h.newPod(t, "web"), h.newPod(t, "brief")
@@ -58,13 +65,13 @@ func TestExtensionsOnAHostWithoutAUsableBPFFS(t *testing.T) {
 				require.NoError(t, errors.Join(web.add(t), web.check(t), brief.add(t), brief.del(t)))
 			}
 
-			h.inAgent(t, "umount "+dir)
-			h.hooked(t, extension.Attached, 1, "overlay", "device")
+			h.runInAgent(t, "umount "+dir)
+			h.awaitHooks(t, extension.Attached, "overlay", "device")
 			if c.policy == "Always" {
 				require.NoError(t, web.add(t))
 			}
-			require.Len(t, h.hooked(t, extension.Attached, 1, "pod/web/eth0"), 3)
-			h.awaitWarning(t, finding("", "", "extension"), false)
+			require.Len(t, h.awaitHooks(t, extension.Attached, "pod/web/eth0"), 3)
+			h.awaitNoFinding(t, finding{Text: []string{"extension"}})
 			h.stop(t)
 		})
 	}
@@ -73,24 +80,25 @@ func TestExtensionsOnAHostWithoutAUsableBPFFS(t *testing.T) {
 func TestExtensionsWithoutTheirCgroup(t *testing.T) {
 	long(t)
 	root := extensiontest.BPFFS(t) + "/agent"
-	h, cgroup := newHost(t), emptyCgroup(t)
+	h, cgroup := newHost(t), newCgroup(t)
 	require.NoError(t, os.Remove(cgroup))
 
-	h.start(t, h.guarded(t, root, "-extension-cgroup", cgroup, "-extension-policy=Always")...)
-	h.awaitWarning(t, finding("entrypoints-not-attached", "socket", cgroup), true)
+	h.startWithExtension(t, root, "-extension-cgroup", cgroup, "-extension-policy=Always")
+	h.awaitFinding(t, finding{Code: codes.EntrypointsNotAttached, Subject: "socket", Text: []string{cgroup}})
 	h.awaitPlugins(t)
 	h.addPod(t, "web")
 
+	// Once the cgroup exists, the agent attaches without a restart.
 	require.NoError(t, os.Mkdir(cgroup, 0o755))
-	h.hooked(t, extension.Attached, 1, "socket")
+	h.awaitHooks(t, extension.Attached, "socket")
 
 	for i, name := range []string{"connect4", "cil_sock4_connect"} {
 		extensiontest.Start(t, h.path("x", "guard", extension.SocketName), (&extensiontest.Extension{
 			Hooks: []extension.Hook{{Entrypoint: name, Kind: datapath.Pre, Name: name}},
 		}).Serve)
-		h.hooked(t, extension.Attached, 2+i, "socket")
+		h.awaitHookGeneration(t, extension.Attached, 2+i, "socket")
 	}
-	h.awaitWarning(t, finding("", "", cgroup), false)
+	h.awaitNoFinding(t, finding{Text: []string{cgroup}})
 }
 
 func TestPodsStartWhileTheAgentCannotServe(t *testing.T) {
@@ -99,13 +107,13 @@ func TestPodsStartWhileTheAgentCannotServe(t *testing.T) {
 	h.put(t, "leases/.cnikit-agent", "")
 
 	h.start(t, h.pluginFlags(t, "-serve=ipam,notices")...)
-	h.awaitWarning(t, finding("part-failed", "-serve"), true)
-	fileShows(t, h.conflist(), "agent.sock", 0)
+	h.awaitFinding(t, finding{Code: codes.PartFailed, Subject: "-serve"})
+	awaitFileText(t, h.conflist(), "agent.sock", 0)
 	web := h.addPod(t, "web")
 
 	require.NoError(t, os.Remove(h.path("leases", ".cnikit-agent")))
-	h.awaitWarning(t, finding("part-failed", "-serve"), false)
-	fileShows(t, h.conflist(), "agent.sock", 1)
+	h.awaitNoFinding(t, finding{Code: codes.PartFailed, Subject: "-serve"})
+	awaitFileText(t, h.conflist(), "agent.sock", 1)
 	require.NoError(t, web.del(t))
 	require.Empty(t, h.leases(t))
 }
@@ -134,8 +142,8 @@ func TestPinsGoWithTheirFlag(t *testing.T) {
 		return fmt.Sprintf("mount -t tmpfs none /sys/fs; mkdir /sys/fs/bpf; mount --bind %q /sys/fs/bpf", bpffs)
 	}
 	uninstall := func(t *testing.T, h *host, script string) error {
-		return h.inMounts(t, script, "uninstall", "-conf-dir", h.path("net.d"), "-status-file", h.statusFile(), "-bin-dir=",
-			"-data-dir", h.path("leases")).Run()
+		return h.prepareInMounts(t, script, "uninstall", "-conf-dir", h.path("net.d"),
+			"-status-file", h.statusFile(), "-bin-dir=", "-data-dir", h.path("leases")).Run()
 	}
 	for name, remove := range map[string]func(t *testing.T, h *host, bpffs, link string){
 		"by an agent with another view": func(t *testing.T, h *host, bpffs, link string) {
@@ -144,7 +152,7 @@ func TestPinsGoWithTheirFlag(t *testing.T) {
 		},
 		"by uninstall after an agent without bpffs": func(t *testing.T, h *host, bpffs, _ string) {
 			h.startInMounts(t, at(t.TempDir()))
-			h.awaitWarning(t, finding("", "", "programs of an earlier agent"), true)
+			h.awaitFinding(t, finding{Text: []string{"programs of an earlier agent"}})
 			h.stop(t)
 			require.Error(t, uninstall(t, h, at(t.TempDir())))
 			require.NoError(t, uninstall(t, h, at(bpffs)), h.log())
@@ -158,8 +166,8 @@ func TestPinsGoWithTheirFlag(t *testing.T) {
 			t.Parallel()
 			h, bpffs := newHost(t), extensiontest.BPFFS(t)
 			root, link := bpffs+"/cnikit", h.path("leases", ".cnikit-agent", "cnikit", "bpf")
-			h.start(t, h.guarded(t, root)...)
-			h.hooked(t, extension.Attached, 1, "overlay", "device")
+			h.startWithExtension(t, root)
+			h.awaitHooks(t, extension.Attached, "overlay", "device")
 			h.stop(t)
 
 			programs := pinnedPrograms(t, root)
@@ -181,7 +189,7 @@ func TestPinsOfAPodThatEndedWithoutAHost(t *testing.T) {
 	t.Parallel()
 	root := extensiontest.BPFFS(t) + "/agent"
 	h := newHost(t)
-	flags := h.guarded(t, root, "-extension-points=pod")
+	flags := h.prepareExtension(t, root, "-extension-points=pod")
 	h.start(t, flags...)
 	h.awaitPlugins(t)
 	web := h.addPod(t, "web")
@@ -189,11 +197,11 @@ func TestPinsOfAPodThatEndedWithoutAHost(t *testing.T) {
 
 	h.stop(t)
 	h.startInMounts(t, "mount -t tmpfs none "+filepath.Dir(root), flags...)
-	h.awaitWarning(t, finding("bpffs-missing", ""), true)
+	h.awaitFinding(t, finding{Code: codes.BPFFSMissing})
 	h.awaitPlugins(t)
 	require.NoError(t, web.del(t))
 
-	h.inAgent(t, "umount "+filepath.Dir(root))
+	h.runInAgent(t, "umount "+filepath.Dir(root))
 	require.Eventually(t, func() bool {
 		left, err := attach.List(root + "/attachments")
 		return err == nil && len(left) == 1 && left[0].Name == "pod/stays/eth0"
@@ -207,21 +215,21 @@ func TestUninstallAfterOptionsWereOnAndOff(t *testing.T) {
 	h.do(t, "tc qdisc add dev eth0 clsact") // hooks need it before Linux 6.6, and leave it for other tools
 	before := h.state(t)
 
-	h.start(t, h.guarded(t, root, "-serve=ipam,notices", "-gc-interval=1s", "-check-interval=1s", "-probe-interval=1s",
-		"-extension-points=pod,overlay,device,xdp")...)
+	h.startWithExtension(t, root, "-serve=ipam,notices", "-gc-interval=1s", "-check-interval=1s", "-probe-interval=1s",
+		"-extension-points=pod,overlay,device,xdp")
 	h.awaitPlugins(t)
 	queued, lost := h.addPod(t, "queued"), h.addPod(t, "lost")
 
 	h.kill(t)
 	require.NoError(t, errors.Join(queued.del(t), lost.ns.Remove()))
-	h.shows(t, "ip link show master cni0", "master cni0", 0)
+	h.awaitOutput(t, "ip link show master cni0", "master cni0", 0)
 
 	h.sysAdmin = false // as in uninstall.yaml
 	h.uninstall(t, exitOK)
 	require.Empty(t, before.Diff(h.state(t)))
 	require.NoDirExists(t, root)
 	require.NoDirExists(t, h.path("leases", ".cnikit-agent"))
-	require.Empty(t, h.locks(t))
+	require.Empty(t, h.lockFiles(t))
 	for _, dir := range []string{h.run, h.path("bin"), h.path("net.d"), h.path("leases")} {
 		require.NoError(t, filepath.WalkDir(dir, func(path string, entry fs.DirEntry, err error) error {
 			if err == nil && !entry.IsDir() && !strings.Contains(path, "/leases/cnikit/") &&

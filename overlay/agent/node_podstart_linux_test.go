@@ -29,8 +29,8 @@ func newTracedHost(t *testing.T, options ...string) (h *host, trace string, addP
 	trace = filepath.Join(t.TempDir(), "trace")
 	traced := []string{"-D", "-f", "-qq", "-o", trace, agentProgram(t), "run"}
 	h.launch(t, h.node.Logged(t, cnitest.Tool(t, "strace"), slices.Concat(options, traced, h.flags, flags)...))
-	h.status(t, policiesHold)
-	h.awaitConflist(t, `"gate"`, true)
+	h.awaitStatus(t, policiesHold)
+	h.awaitConflistWith(t, `"gate"`)
 
 	added := 0
 	addPod = func() {
@@ -52,9 +52,9 @@ func newTracedHost(t *testing.T, options ...string) (h *host, trace string, addP
 // seconds after the ADD. No condition tells that the agent will stay idle.
 const aftermath = 3 * time.Second
 
-// cpu returns the CPU time of the agent's threads.
-func (h *host) cpu() time.Duration {
-	return time.Duration(total(fmt.Sprintf("/proc/%d/task/*/schedstat", h.agent.Process.Pid), `^(\d+)`))
+// cpuTime returns the CPU time of the agent's threads.
+func (h *host) cpuTime() time.Duration {
+	return time.Duration(sumInFiles(fmt.Sprintf("/proc/%d/task/*/schedstat", h.agent.Process.Pid), `^(\d+)`))
 }
 
 func TestAPodStartReadsNothingAboutOtherPods(t *testing.T) {

@@ -23,7 +23,7 @@ func TestPoliciesHoldFromTheFirstPacketAndThroughRestarts(t *testing.T) {
 	}
 
 	start("-network-policy")
-	h.status(t, policiesHold)
+	h.awaitStatus(t, policiesHold)
 
 	other, web, db := h.addAsKubelet(t, "other"), h.addAsKubelet(t, "web"), h.addAsKubelet(t, "db")
 	other.requireCutOff(t, db.ips[0], "directly after the ADD")
@@ -53,26 +53,26 @@ func TestPoliciesHoldFromTheFirstPacketAndThroughRestarts(t *testing.T) {
 
 	api.forbidPolicies()
 	start("-network-policy")
-	h.awaitWarning(t, policiesForbidden(), true)
+	h.awaitFinding(t, policiesForbidden())
 	require.ErrorContains(t, h.newPod(t, "late").add(t), rbacFix)
 	unchanged("without RBAC permissions")
 
 	api.permit()
-	h.status(t, func(r report) bool { return policiesHold(r) && !policiesForbidden().in(r.warnings()) })
+	h.awaitStatus(t, func(r report) bool { return policiesHold(r) && !policiesForbidden().in(r.warnings()) })
 	unchanged("after the takeover")
 	h.awaitSocket(t)
-	require.Contains(t, h.cli(t, exitFindings, "plan", "-bridge=other"), "~ cnikit_policy_cnikit with")
+	require.Contains(t, h.runCommand(t, exitFindings, "plan", "-bridge=other"), "~ cnikit_policy_cnikit with")
 	h.stop(t)
 
 	h.startOn(t, api, "-network-policy") // the records also count without notices
-	fileShows(t, h.conflist(), `"gate"`, 1)
-	h.status(t, policiesHold)
+	awaitFileText(t, h.conflist(), `"gate"`, 1)
+	h.awaitStatus(t, policiesHold)
 	unchanged("with the gate")
 	h.stop(t)
 
 	api.forbidPolicies() // a manifest without flag and permissions
 	start()
-	h.shows(t, "nft list tables", "policy", 0)
+	h.awaitOutput(t, "nft list tables", "policy", 0)
 }
 
 // The test prints the memory of the agent. The cluster has 5,000 pods on 250 nodes and 1,000 policies.
@@ -98,7 +98,7 @@ func TestPoliciesOfALargeClusterAndUninstall(t *testing.T) {
 
 	for _, on := range []bool{false, true} {
 		h.startOn(t, api, fmt.Sprint("-network-policy=", on))
-		h.status(t, func(r report) bool { return r.Ready && policiesHold(r) == on })
+		h.awaitStatus(t, func(r report) bool { return r.Ready && policiesHold(r) == on })
 		status, err := os.ReadFile(fmt.Sprintf("/proc/%d/status", h.agent.Process.Pid))
 		require.NoError(t, err)
 		h.stop(t)
@@ -118,14 +118,14 @@ func TestAMissingFirstListIsAMetric(t *testing.T) {
 	api := newAPIServer(t, h, nodeA())
 	api.forbidPolicies()
 	h.startOn(t, api, "-network-policy")
-	h.serves(t, "/metrics", "cnikit_policy_listed 0")
+	h.awaitPage(t, "/metrics", "cnikit_policy_listed 0")
 
 	api.permit()
-	h.serves(t, "/metrics", "cnikit_policy_listed 1")
+	h.awaitPage(t, "/metrics", "cnikit_policy_listed 1")
 }
 
 func TestPoliciesNeedKubernetes(t *testing.T) {
 	h := newHost(t)
-	require.Error(t, h.command(t, "run", "-node", "a", "-network-policy").Run())
+	require.Error(t, h.prepare(t, "run", "-node", "a", "-network-policy").Run())
 	require.Contains(t, h.log(), "-network-policy: policies come from the Kubernetes API")
 }

@@ -15,18 +15,18 @@ func TestPoliciesHaveNoHooksUntilTheyAreUsed(t *testing.T) {
 	h := newHost(t)
 	api := newShopAPI(t, h)
 	h.startOn(t, api, h.pluginFlags(t, "-network-policy", "-network-policy-own-node")...)
-	h.status(t, policiesHold)
+	h.awaitStatus(t, policiesHold)
 	other := h.addAsKubelet(t, "other")
-	h.shows(t, listPolicyTable, " hook ", 0)
+	h.awaitOutput(t, listPolicyTable, " hook ", 0)
 
 	db := h.addAsKubelet(t, "db")
 	other.requireCutOff(t, db.ips[0], "directly after the ADD of the first isolated pod")
-	h.shows(t, listPolicyTable, " hook ", 2)
+	h.awaitOutput(t, listPolicyTable, " hook ", 2)
 
 	api.Delete("networkpolicies", "shop/db")
-	h.shows(t, listPolicyTable, " hook ", 0)
-	h.shows(t, "nft list tables", "cnikit_sources", 0)
-	h.shows(t, "nft list tables", "bridge cnikit_policy", 0)
+	h.awaitOutput(t, listPolicyTable, " hook ", 0)
+	h.awaitOutput(t, "nft list tables", "cnikit_sources", 0)
+	h.awaitOutput(t, "nft list tables", "bridge cnikit_policy", 0)
 	other.reach(t, db.ips[0])
 }
 
@@ -38,16 +38,16 @@ func testTakeOverOfHooks(t *testing.T, old release) {
 		if h.agent != nil {
 			h.stop(t)
 		}
-		agent := h.command(t, slices.Concat([]string{"run"}, h.flags, []string{
+		agent := h.prepare(t, slices.Concat([]string{"run"}, h.flags, []string{
 			"-source=kube", "-kubeconfig", api.endpoint.Kubeconfig(), "-network-policy", "-network-policy-own-node",
 			"-bin-dir", h.path("bin"), "-executables", r.plugins, "-log-level=debug",
 		})...)
 		logged := len(h.log())
 		agent.Path = r.agent
 		h.launch(t, agent)
-		h.logsAfter(t, logged, `target="policy rules" converged=true`)
-		h.status(t, policiesHold)
-		h.shows(t, listPolicyTable, " hook ", hooks)
+		h.awaitLogAfter(t, logged, `target="policy rules" converged=true`)
+		h.awaitStatus(t, policiesHold)
+		h.awaitOutput(t, listPolicyTable, " hook ", hooks)
 	}
 
 	start(old, 4)

@@ -8,6 +8,7 @@ import (
 
 	"github.com/stretchr/testify/require"
 
+	"github.com/cnikit/cnikit/internal/codes"
 	"github.com/cnikit/cnikit/internal/test/fakeapi"
 )
 
@@ -21,32 +22,32 @@ func TestALaterListOfPodsIsReportedAndDoesNotDelayNewPods(t *testing.T) {
 	})
 
 	h.startOn(t, api, h.pluginFlags(t, "-network-policy", "-serve=notices")...)
-	h.status(t, policiesHold)
-	h.serves(t, "/metrics", "cnikit_policy_listed 1")
+	h.awaitStatus(t, policiesHold)
+	h.awaitPage(t, "/metrics", "cnikit_policy_listed 1")
 
 	api.putJSON("NetworkPolicy",
 		`{"metadata":{"namespace":"shop","name":"db"},"spec":{"ingress":[{"from":[{"podSelector":{}}]}]}}`)
-	forbidden := finding("policy-source-error", "", "pods of other nodes: list pods")
-	h.awaitWarning(t, forbidden, true)
-	h.serves(t, "/metrics", "cnikit_policy_listed 0")
+	forbidden := finding{Code: codes.PolicySourceError, Text: []string{"pods of other nodes: list pods"}}
+	h.awaitFinding(t, forbidden)
+	h.awaitPage(t, "/metrics", "cnikit_policy_listed 0")
 
 	db := h.addAsKubelet(t, "db")
 	const list = "nft list table inet cnikit_policy_cnikit"
 	require.Contains(t, h.do(t, list), db.ips[0].String())
 
 	api.permit()
-	h.awaitWarning(t, forbidden, false)
-	h.serves(t, "/metrics", "cnikit_policy_listed 1")
+	h.awaitNoFinding(t, forbidden)
+	h.awaitPage(t, "/metrics", "cnikit_policy_listed 1")
 	require.Eventually(t, func() bool { return strings.Contains(h.do(t, list), "10.244.2.77") }, patience, step)
 }
 
 func TestPublishingNeedsPolicies(t *testing.T) {
 	h := newHost(t)
-	require.Error(t, h.command(t, "run", "-node", "a", "-network-policy-publish").Run())
+	require.Error(t, h.prepare(t, "run", "-node", "a", "-network-policy-publish").Run())
 	require.Contains(t, h.log(), "set -network-policy as well")
 
 	h.startOn(t, newAPIServer(t, h, nodeA()), "-network-policy", "-network-policy-publish", "-network-policy=false")
-	h.serves(t, "/readyz")
+	h.awaitPage(t, "/readyz")
 }
 
 func TestTheLogNamesAPodThatIsInNoWatch(t *testing.T) {
@@ -57,16 +58,16 @@ func TestTheLogNamesAPodThatIsInNoWatch(t *testing.T) {
 	const policy = `{"metadata":{"namespace":"shop","name":"db"},"spec":{"policyTypes":["Egress"],"egress":[%s]}}`
 	api.putJSON("NetworkPolicy", fmt.Sprintf(policy, ""))
 	h.startOn(t, api, h.pluginFlags(t, "-network-policy", "-network-policy-log")...)
-	h.logs(t, "logging denied packets", 1)
-	h.status(t, policiesHold)
+	h.awaitLog(t, "logging denied packets", 1)
+	h.awaitStatus(t, policiesHold)
 
 	db := h.addAsKubelet(t, "db")
 	sendDatagram(t, db.ns, netip.MustParseAddrPort("10.244.2.77:53"), []byte{0})
-	h.logs(t, "from_pod=shop/db to=10.244.2.77 to_pod=shop/far", 1)
+	h.awaitLog(t, "from_pod=shop/db to=10.244.2.77 to_pod=shop/far", 1)
 	require.NotContains(t, h.log(), "all Pods")
 
 	api.putJSON("NetworkPolicy", fmt.Sprintf(policy, `{"ports":[{"port":"dns"}]}`))
-	h.logs(t, `"watching all Pods of the cluster" reason="NetworkPolicy shop/db has a named egress port`, 1)
-	require.Eventually(t, func() bool { return strings.Contains(h.cli(t, 0, "status"), "[all-pods-watched]") },
+	h.awaitLog(t, `"watching all Pods of the cluster" reason="NetworkPolicy shop/db has a named egress port`, 1)
+	require.Eventually(t, func() bool { return strings.Contains(h.runCommand(t, exitOK, "status"), "[all-pods-watched]") },
 		patience, step)
 }

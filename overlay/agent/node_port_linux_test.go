@@ -1,21 +1,25 @@
 package agent_test
 
-import "testing"
+import (
+	"testing"
+
+	"github.com/cnikit/cnikit/internal/codes"
+)
 
 func TestThePortOfWireGuardIsWatchedInEachStep(t *testing.T) {
 	long(t)
 	c := newWireGuardCluster(t)
 	c.publishKeys(t)
-	c.up(t, "-also-receive=wireguard")
+	c.start(t, "-also-receive=wireguard")
 	a := c.hosts[0]
 
 	a.do(t, "iptables -t nat -A PREROUTING -p udp --dport 51820 -j DNAT --to-destination 10.244.1.2")
-	taken := finding("port-taken", "", "PREROUTING", "51820")
-	a.awaitWarning(t, taken, true)
+	taken := finding{Code: codes.PortTaken, Text: []string{"PREROUTING", "51820"}}
+	a.awaitFinding(t, taken)
 
 	for _, flags := range [][]string{{"-backend=wireguard", "-also-receive=vxlan"}, {"-backend=wireguard"}} {
 		a.restart(t, flags...)
-		a.awaitWarning(t, taken, true)
+		a.awaitFinding(t, taken)
 	}
 }
 
@@ -27,15 +31,16 @@ func TestAFailedInstallOfWireGuardDelaysVXLANUntilPeersAnswer(t *testing.T) {
 	for _, h := range c.hosts {
 		h.flags = append(h.flags, "-wireguard-key-file", h.keyFile(), "-wireguard-userspace", h.path("missing"))
 		h.start(t, "-backend=wireguard")
-		h.awaitReason(t, finding("wireguard-unavailable", ""))
+		h.awaitNotReady(t, finding{Code: codes.WireGuardUnavailable})
 		h.stop(t)
 	}
 
 	a, b := c.hosts[0], c.hosts[1]
 	a.start(t)
-	a.awaitWarning(t, finding("tunnel-step-skipped", "", "was started with -backend=wireguard", "wait"), true)
+	skipped := finding{Code: codes.TunnelStepSkipped, Text: []string{"was started with -backend=wireguard", "wait"}}
+	a.awaitFinding(t, skipped)
 
 	b.start(t)
-	a.awaitWarning(t, finding("tunnel-step-skipped", ""), false)
-	a.serves(t, strictProbe, "200 OK")
+	a.awaitNoFinding(t, finding{Code: codes.TunnelStepSkipped})
+	a.awaitPage(t, strictProbe, "200 OK")
 }

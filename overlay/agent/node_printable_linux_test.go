@@ -19,7 +19,7 @@ func TestCommandsDoNotPrintForeignTextRaw(t *testing.T) {
 	h := newHost(t)
 	plain := func(code int, command string, flags ...string) {
 		t.Helper()
-		out := h.cli(t, code, command, flags...)
+		out := h.runCommand(t, code, command, flags...)
 		assert.Contains(t, out, "forged", command)
 		assert.NotContains(t, out, "\nforged", command)
 		assert.False(t, strings.ContainsFunc(out, func(r rune) bool { return r != '\n' && !unicode.IsGraphic(r) }),
@@ -28,12 +28,12 @@ func TestCommandsDoNotPrintForeignTextRaw(t *testing.T) {
 
 	quoted, err := json.Marshal(hostile)
 	require.NoError(t, err)
-	h.publish(t, nodeA(), member(hostile, "192.0.2.2", "10.244.2.0/24", "fd00:2::/64"),
-		member(hostile+"2", hostile, "10.244.3.0/24", "fd00:3::/64"))
+	h.publish(t, nodeA(), newNode(hostile, "192.0.2.2", "10.244.2.0/24", "fd00:2::/64"),
+		newNode(hostile+"2", hostile, "10.244.3.0/24", "fd00:3::/64"))
 	h.put(t, "net.d/00"+hostile+".conf", "{}")
 
 	h.start(t)
-	h.status(t, func(r report) bool { return r.Ready && len(r.Warnings) > 0 })
+	h.awaitStatus(t, func(r report) bool { return r.Ready && len(r.Warnings) > 0 })
 	h.awaitSocket(t)
 	plain(exitOK, "status")
 	plain(exitOK, "status", "-json")

@@ -16,6 +16,7 @@ import (
 	"github.com/cnikit/cnikit/datapath"
 	"github.com/cnikit/cnikit/datapath/extension"
 	"github.com/cnikit/cnikit/datapath/extension/extensiontest"
+	"github.com/cnikit/cnikit/internal/codes"
 )
 
 // A firewall is a host whose agent has eBPF programs of its own. They drop the packets of the pod denied.
@@ -30,16 +31,16 @@ func newFirewall(t *testing.T, flags ...string) *firewall {
 	f := &firewall{host: newHost(t, nodeA()), root: extensiontest.BPFFS(t) + "/agent"}
 	require.NoError(t, os.Mkdir(f.path("x"), 0o755))
 	f.runAgent(t, flags...)
-	f.serves(t, "/readyz/strict", "200 OK")
+	f.awaitPage(t, strictProbe, "200 OK")
 	f.awaitPlugins(t)
 
 	f.web, f.allowed, f.denied = f.addPod(t, "web"), f.addPod(t, "allowed"), f.addPod(t, "denied")
 	f.denied.reach(t, f.web.ips[0])
 
-	f.counter = fmt.Sprint("/denied/", f.index(t, netif.HostName("denied", "eth0")))
-	f.serves(t, f.counter+"?add", "error=<nil>")
+	f.counter = fmt.Sprint("/denied/", f.linkIndex(t, netif.HostName("denied", "eth0")))
+	f.awaitPage(t, f.counter+"?add", "error=<nil>")
 	f.requireFiltering(t)
-	f.serves(t, f.counter, "first=true second=false")
+	f.awaitPage(t, f.counter, "first=true second=false")
 	return f
 }
 
@@ -53,8 +54,8 @@ func (f *firewall) replaceAgent(t *testing.T, flags ...string) {
 	f.kill(t)
 	require.NoError(t, os.Remove(f.statusFile()))
 	f.runAgent(t, flags...)
-	f.serves(t, "/readyz/strict", "200 OK")
-	f.status(t, func(r report) bool {
+	f.awaitPage(t, strictProbe, "200 OK")
+	f.awaitStatus(t, func(r report) bool {
 		places, _ := r.Features["extensions"].(map[string]any)
 		return !slices.ContainsFunc([]string{"web", "allowed", "denied"}, func(name string) bool {
 			place, _ := places["pod/"+name+"/eth0"].(map[string]any)
@@ -72,7 +73,7 @@ func (f *firewall) requireFiltering(t *testing.T) {
 func TestOwnProgramsAreUpgradedWithoutAGap(t *testing.T) {
 	long(t)
 	f := newFirewall(t, "-extensions=")
-	f.unwarned(t)
+	f.awaitNoFindings(t)
 
 	flow, err := cnitest.OpenUDP(t.Context(), f.denied.ns, f.web.ns, f.web.ips[0], step/10)
 	require.NoError(t, err)
@@ -83,18 +84,18 @@ func TestOwnProgramsAreUpgradedWithoutAGap(t *testing.T) {
 
 	requireNoLoss(t, f.allowed, f.web, func() { f.replaceAgent(t, "-extensions=", "-release=second") })
 	f.requireFiltering(t)
-	f.serves(t, f.counter, "first=true second=true")
+	f.awaitPage(t, f.counter, "first=true second=true")
 	stop()
 	require.Zero(t, (<-leaked).Back)
 
 	late := f.addPod(t, "late")
-	f.serves(t, fmt.Sprint("/denied/", f.index(t, netif.HostName("late", "eth0")), "?add"), "error=<nil>")
+	f.awaitPage(t, fmt.Sprint("/denied/", f.linkIndex(t, netif.HostName("late", "eth0")), "?add"), "error=<nil>")
 	late.requireCutOff(t, f.web.ips[0], "a new pod has the same map")
 
 	require.NoError(t, os.RemoveAll(f.root+"/programs"))
-	f.shows(t, "find "+f.root+" -path */programs/*-active -maxdepth 2", "-active", 1)
+	f.awaitOutput(t, "find "+f.root+" -path */programs/*-active -maxdepth 2", "-active", 1)
 	f.replaceAgent(t, "-extensions=", "-release=second")
-	f.serves(t, f.counter, "first=true second=true")
+	f.awaitPage(t, f.counter, "first=true second=true")
 
 	require.NoError(t, errors.Join(late.check(t), late.del(t), f.web.del(t), f.allowed.del(t), f.denied.del(t)))
 	f.stop(t)
@@ -109,15 +110,15 @@ func TestOwnProgramsThatDoNotLoadStopTheRollout(t *testing.T) {
 	for release, text := range map[string]string{"unsafe": "invalid mem access", "incompatible": "give it a new name"} {
 		f.kill(t)
 		f.runAgent(t, "-release="+release)
-		f.awaitWarning(t, finding("extensions-unavailable", "", text), true)
-		f.serves(t, "/readyz/strict", "503", "has not loaded its eBPF programs")
+		f.awaitFinding(t, finding{Code: codes.ExtensionsUnavailable, Text: []string{text}})
+		f.awaitPage(t, strictProbe, "503", "has not loaded its eBPF programs")
 		f.requireFiltering(t)
 		f.awaitPlugins(t)
 		require.Equal(t, cni.CodeTryAgain, cni.AsError(f.newPod(t, release).add(t)).Code)
 	}
 
 	f.replaceAgent(t)
-	f.serves(t, f.counter, "first=true")
+	f.awaitPage(t, f.counter, "first=true")
 	f.requireFiltering(t)
 }
 
@@ -131,17 +132,17 @@ func TestOwnProgramsFilterAtTheTunnelAndByXDP(t *testing.T) {
 	f.runAgent(t, "-extensions=", "-release=underlay")
 	b.startReady(t, b.pluginFlags(t)...)
 	b.awaitPlugins(t)
-	f.serves(t, "/readyz/strict", "200 OK")
+	f.awaitPage(t, strictProbe, "200 OK")
 	f.awaitPlugins(t)
 	web, client := f.addPod(t, "web"), b.addPod(t, "client")
 
 	for _, link := range []string{"cnikit.5000", "eth0"} {
-		client.await(t, web.ips[0])
-		counter := fmt.Sprint("/denied/", f.index(t, link))
-		f.serves(t, counter+"?add", "error=<nil>")
+		client.awaitReply(t, web.ips[0])
+		counter := fmt.Sprint("/denied/", f.linkIndex(t, link))
+		f.awaitPage(t, counter+"?add", "error=<nil>")
 		client.requireCutOff(t, web.ips[0], "the program at "+link+" drops it")
-		f.serves(t, counter, "first=true")
-		f.serves(t, counter+"?delete", "key does not exist")
+		f.awaitPage(t, counter, "first=true")
+		f.awaitPage(t, counter+"?delete", "key does not exist")
 	}
 }
 
@@ -154,22 +155,22 @@ func TestExtensionsHookOwnPrograms(t *testing.T) {
 	}}
 	stop := extensiontest.Start(t, socket, meter.Serve)
 
-	f.hooked(t, extension.Attached, 2, pods...)
+	f.awaitHookGeneration(t, extension.Attached, 2, pods...)
 	runs := meter.Runs()
 	f.requireFiltering(t)
 	require.GreaterOrEqual(t, meter.Runs(), runs+4, "two hooks for each of two packets")
 
 	stop()
-	f.awaitWarning(t, finding("extension-down", "guard"), true)
-	require.Regexp(t, `guard +Eventually .* down`, f.cli(t, exitOK, "status"))
+	f.awaitFinding(t, finding{Code: codes.ExtensionDown, Subject: "guard"})
+	require.Regexp(t, `guard +Eventually .* down`, f.runCommand(t, exitOK, "status"))
 	f.requireFiltering(t)
 
 	deny := &extensiontest.Extension{Deny: true, Hooks: meter.Hooks[:1]}
 	extensiontest.Start(t, socket, deny.Serve)
-	f.hooked(t, extension.Attached, 3, pods...)
+	f.awaitHookGeneration(t, extension.Attached, 3, pods...)
 	f.allowed.requireCutOff(t, f.web.ips[0], "the hook drops it")
 
 	f.replaceAgent(t, "-extensions=")
 	f.requireFiltering(t)
-	f.unwarned(t)
+	f.awaitNoFindings(t)
 }

@@ -4,6 +4,8 @@ import (
 	"testing"
 
 	"github.com/stretchr/testify/require"
+
+	"github.com/cnikit/cnikit/internal/codes"
 )
 
 // The tests with pods pass with -plugin=ptp, too: their hosts take the flag from the name of this test.
@@ -43,29 +45,29 @@ func TestANodeKeepsItsPlugin(t *testing.T) {
 	c.publish(t)
 	old, fresh := c.hosts[0], c.hosts[1]
 	old.start(t)
-	old.status(t, isSettled)
+	old.awaitStatus(t, isSettled)
 	earlier := old.runPod(t, "earlier")
 
 	old.restart(t, "-plugin=ptp", "-keep-plugin")
-	c.up(t, "-plugin=ptp", "-keep-plugin")
+	c.start(t, "-plugin=ptp", "-keep-plugin")
 
 	require.Contains(t, readText(t, old.conflist()), "cnikit-bridge")
 	require.Contains(t, readText(t, fresh.conflist()), "cnikit-ptp")
 	c.pods[0].reach(t, earlier.ips[0])
 	old.awaitSocket(t)
-	require.Contains(t, old.cli(t, exitOK, "plan"), "nothing to do")
+	require.Contains(t, old.runCommand(t, exitOK, "plan"), "nothing to do")
 }
 
 func TestRunningPodsDecideThePlugin(t *testing.T) {
 	t.Parallel()
 	for running, flags := range map[string][]string{"ptp": {"-plugin=auto"}, "bridge": {"-plugin=ptp", "-keep-plugin"}} {
-		c := newCluster(t, 1).up(t, "-plugin="+running)
+		c := newCluster(t, 1).start(t, "-plugin="+running)
 		h := c.hosts[0]
 
 		h.stop(t)
 		h.do(t, "rm "+h.conflist()+" "+h.statusFile())
 		h.start(t, flags...)
-		require.Regexp(t, "plugin "+running, h.status(t, isSettled).Notes)
+		require.Regexp(t, "plugin "+running, h.awaitStatus(t, isSettled).Notes)
 		h.runPod(t, "new").reach(t, c.pods[0].ips[0])
 	}
 }
@@ -75,24 +77,24 @@ func TestPodsOfTheFormerPluginAreReported(t *testing.T) {
 	h := newHost(t, nodeA())
 	flags := h.pluginFlags(t)
 	h.start(t, append(flags, "-plugin=ptp")...)
-	h.status(t, isSettled)
+	h.awaitStatus(t, isSettled)
 	old := h.runPod(t, "old")
 	h.stop(t)
 
 	h.start(t, flags...)
-	h.warned(t, finding("mixed-plugins", "", "cnikit-ptp"))
-	fileShows(t, h.conflist(), "cnikit-bridge", 1)
+	h.awaitOnlyFindings(t, finding{Code: codes.MixedPlugins, Text: []string{"cnikit-ptp"}})
+	awaitFileText(t, h.conflist(), "cnikit-bridge", 1)
 	bridged := h.runPod(t, "new")
 	require.NoError(t, old.ns.Remove())
 	h.stop(t)
 
 	h.start(t, append(flags, "-plugin=ptp")...)
-	h.warned(t, finding("former-bridge", "cni0", "former plugin"))
+	h.awaitOnlyFindings(t, finding{Code: codes.FormerBridge, Subject: "cni0", Text: []string{"former plugin"}})
 
 	// Once it is empty, our own bridge does no harm.
-	h.awaitConflist(t, "cnikit-ptp", true)
+	h.awaitConflistWith(t, "cnikit-ptp")
 	require.NoError(t, bridged.del(t))
-	requireFinding(t, h.warned(t).NoteFindings, finding("former-bridge", "cni0"))
+	requireFinding(t, h.awaitOnlyFindings(t).NoteFindings, finding{Code: codes.FormerBridge, Subject: "cni0"})
 	h.addPod(t, "one").reach(t, h.addPod(t, "other").ips[0])
 	h.check(t, exitOK)
 }

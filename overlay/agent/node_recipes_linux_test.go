@@ -11,8 +11,8 @@ import (
 	"github.com/cnikit/cnikit/overlay"
 )
 
-// recipe runs the firewall commands of the deployment's instructions.
-func (h *host) recipe(t *testing.T) {
+// runRecipe runs the firewall commands of the deployment's instructions.
+func (h *host) runRecipe(t *testing.T) {
 	t.Helper()
 	text, err := os.ReadFile("../../docs/run/prepare-hosts.md")
 	require.NoError(t, err)
@@ -27,8 +27,8 @@ func TestRecipesOfTheDeployment(t *testing.T) {
 	cnitest.Tool(t, "iptables")
 	a, b := newPair(t)
 	nodes := []overlay.Node{
-		member("a", "192.0.2.1", "10.244.1.0/24", "fd00:244:0:1::/64"),
-		member("b", "192.0.2.2", "10.244.2.0/24", "fd00:244:0:2::/64"),
+		newNode("a", "192.0.2.1", "10.244.1.0/24", "fd00:244:0:1::/64"),
+		newNode("b", "192.0.2.2", "10.244.2.0/24", "fd00:244:0:2::/64"),
 	}
 
 	hosts := []*host{a, b}
@@ -46,7 +46,7 @@ func TestRecipesOfTheDeployment(t *testing.T) {
 	pods[0].requireCutOff(t, six, "nothing is forwarded")
 
 	for _, h := range hosts {
-		h.recipe(t)
+		h.runRecipe(t)
 	}
 	pods[0].reach(t, four)
 	pods[0].reach(t, six)

@@ -11,20 +11,21 @@ import (
 	"github.com/stretchr/testify/require"
 
 	"github.com/cnikit/cnikit/cni"
+	"github.com/cnikit/cnikit/internal/codes"
 	"github.com/cnikit/cnikit/overlay"
 )
 
-// recreated returns node a after it was deleted and created again, with another identity and other
+// recreatedNodeA returns node a after it was deleted and created again, with another identity and other
 // Pod CIDRs.
-func recreated() overlay.Node {
-	n := member("a", "192.0.2.1", "10.244.7.0/24", "fd00:7::/64")
+func recreatedNodeA() overlay.Node {
+	n := newNode("a", "192.0.2.1", "10.244.7.0/24", "fd00:7::/64")
 	n.UID, n.Created = "uid-a-again", n.Created.Add(time.Hour)
 	return n
 }
 
-// inherits returns a node with the former Pod CIDRs of node a.
-func inherits() overlay.Node {
-	n := member("d", "192.0.2.4", "10.244.1.0/24", "fd00:1::/64")
+// heirOfNodeA returns a node with the former Pod CIDRs of node a.
+func heirOfNodeA() overlay.Node {
+	n := newNode("d", "192.0.2.4", "10.244.1.0/24", "fd00:1::/64")
 	n.Created = n.Created.Add(2 * time.Hour)
 	return n
 }
@@ -56,7 +57,7 @@ func TestNodeIsRecreatedWithOtherPodCIDRs(t *testing.T) {
 			api := newAPIServer(t, h, nodeA(), nodeB())
 			flags := h.pluginFlags(t)
 			h.startOn(t, api, flags...)
-			h.status(t, isReady)
+			h.awaitStatus(t, isReady)
 			old, kept := h.addPod(t, "old"), h.addPod(t, "kept")
 			kept.reach(t, old.ips[0])
 
@@ -65,14 +66,14 @@ func TestNodeIsRecreatedWithOtherPodCIDRs(t *testing.T) {
 			}
 			api.Delete("nodes", "a")
 			if !whileDown {
-				h.status(t, notReady)
+				h.awaitStatus(t, notReady)
 				kept.reach(t, netip.MustParseAddr("10.244.1.1")) // the Node may come back unchanged
 			}
-			api.put(recreated())
+			api.put(recreatedNodeA())
 			if whileDown {
 				h.startOn(t, api, flags...)
 			}
-			h.status(t, func(r report) bool { return r.Ready && strings.Contains(fmt.Sprint(r.PodCIDRs), "10.244.7.0/24") })
+			h.awaitStatus(t, func(r report) bool { return r.Ready && strings.Contains(fmt.Sprint(r.PodCIDRs), "10.244.7.0/24") })
 			require.NoError(t, h.runtimeStatus(t))
 			h.requireNoTrace(t, "10.244.1.0/24", "fd00:1::/64")
 
@@ -85,7 +86,7 @@ func TestNodeIsRecreatedWithOtherPodCIDRs(t *testing.T) {
 			young.reach(t, netip.MustParseAddr("fd00:7::1"))
 			require.NoError(t, young.check(t))
 
-			stranded := h.warned(t, finding("stranded-pods", "")).Warnings[0]
+			stranded := h.awaitOnlyFindings(t, finding{Code: codes.StrandedPods}).Warnings[0]
 			assert.Contains(t, stranded, "old ("+old.ips[0].String())
 			assert.Contains(t, stranded, "kept ("+kept.ips[0].String())
 			assert.NotContains(t, stranded, "young")
@@ -94,13 +95,13 @@ func TestNodeIsRecreatedWithOtherPodCIDRs(t *testing.T) {
 				require.NoError(t, old.del(t))
 				require.NoError(t, kept.del(t))
 			}
-			h.unwarned(t)
+			h.awaitNoFindings(t)
 			assert.ElementsMatch(t,
 				[]string{young.ips[0].String(), young.ips[1].String(), second.ips[0].String(), second.ips[1].String()}, h.leases(t))
 			require.NoError(t, young.check(t), "the remaining pod still works")
 
-			api.put(inherits())
-			h.routes(t, []string{"10.244.1.0/24", "fd00:1::/64", "10.244.2.0/24"}, nil)
+			api.put(heirOfNodeA())
+			h.awaitRoutes(t, routes{present: []string{"10.244.1.0/24", "fd00:1::/64", "10.244.2.0/24"}})
 			require.NoError(t, young.del(t))
 			require.NoError(t, second.del(t))
 			assert.Empty(t, h.leases(t))
@@ -115,12 +116,12 @@ func TestNoPodStartsFromAFormerPodCIDR(t *testing.T) {
 	api := newAPIServer(t, h, nodeA())
 	h.flags = append(h.flags, "-bin-dir", h.path("bin"), "-executables", imageDir(t))
 	h.startOn(t, api)
-	h.status(t, isSettled)
+	h.awaitStatus(t, isSettled)
 
 	h.stop(t)
 	h.do(t, "rm "+h.statusFile())
 	h.do(t, "ip link del cnikit.5000")
-	api.put(recreated())
+	api.put(recreatedNodeA())
 
 	early := h.newPod(t, "early")
 	err := early.add(t)
@@ -129,10 +130,10 @@ func TestNoPodStartsFromAFormerPodCIDR(t *testing.T) {
 
 	h.do(t, "iptables -A INPUT -p tcp -j REJECT")
 	h.startOn(t, api)
-	h.status(t, func(r report) bool { return len(r.Source) > 0 })
+	h.awaitStatus(t, func(r report) bool { return len(r.Source) > 0 })
 
 	h.do(t, "iptables -F INPUT")
-	require.False(t, h.status(t, isReady).Stale)
+	require.False(t, h.awaitStatus(t, isReady).Stale)
 	require.NoError(t, early.add(t))
 	require.Equal(t, "10.244.7.2", early.ips[0].String())
 }
@@ -161,8 +162,8 @@ func TestForeignAddressesOfTheBridgeStay(t *testing.T) {
 				h.do(t, "ip addr replace "+address+" dev cni0") // the agent may already have removed it
 			}
 
-			h.publish(t, recreated())
-			h.status(t, func(r report) bool { return r.Ready && strings.Contains(fmt.Sprint(r.PodCIDRs), "10.244.7.0/24") })
+			h.publish(t, recreatedNodeA())
+			h.awaitStatus(t, func(r report) bool { return r.Ready && strings.Contains(fmt.Sprint(r.PodCIDRs), "10.244.7.0/24") })
 			state := h.state(t).String()
 			for _, address := range c.stay {
 				assert.Contains(t, state, " "+address)

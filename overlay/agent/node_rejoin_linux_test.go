@@ -17,7 +17,7 @@ func newResetHost(t *testing.T) (*host, *apiServer) {
 	api := newAPIServer(t, h, nodeA())
 	h.flags = append(h.flags, h.pluginFlags(t)...)
 	h.startOn(t, api)
-	h.status(t, isSettled)
+	h.awaitStatus(t, isSettled)
 	awaitFile(t, h.path("leases", ".cnikit-topology-cnikit"))
 
 	require.NoError(t, h.addPod(t, "former").del(t))
@@ -35,21 +35,21 @@ func (p *pod) requireTryAgain(t *testing.T, when string) {
 func TestTheFirstPodAfterARejoinGetsTheNewPodCIDR(t *testing.T) {
 	long(t)
 	h, api := newResetHost(t)
-	api.put(recreated())
+	api.put(recreatedNodeA())
 
 	early := h.newPod(t, "early")
 	early.requireTryAgain(t, "without an agent")
 	require.NoError(t, h.runtimeStatus(t), "the Node stays ready")
 
 	// This ADD has read the former conflist, so the agent's return must not let it pass.
-	err := h.runtime(t, func(r chain.Runner, former *chain.List) error {
+	err := h.callPlugins(t, func(r chain.Runner, former *chain.List) error {
 		h.startOn(t, api)
 		_, err := r.Add(t.Context(), former, early.attachment())
 		return err
 	})
 	require.Error(t, err)
 
-	h.status(t, func(r report) bool { return r.Ready && r.PodCIDRs[0].String() == "10.244.7.0/24" })
+	h.awaitStatus(t, func(r report) bool { return r.Ready && r.PodCIDRs[0].String() == "10.244.7.0/24" })
 	require.NoError(t, early.add(t))
 	require.Equal(t, "10.244.7.2", early.ips[0].String())
 }
@@ -66,7 +66,7 @@ func TestAnEmptyNodeAsksTheAPIServerBeforeItsStoredTopology(t *testing.T) {
 		require.NoError(t, h.runtimeStatus(t), "the Node stays ready")
 		return first.add(t)
 	})
-	require.Greater(t, time.Since(started), 10*time.Second, "the documented patience")
+	require.Greater(t, time.Since(started), 10*time.Second, "rejoinPatience, as documented")
 	require.NotContains(t, h.log(), "not ready")
 
 	h.kill(t)

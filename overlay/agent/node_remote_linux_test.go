@@ -17,7 +17,11 @@ func TestServesAddressesAndNotices(t *testing.T) {
 	h.publish(t, nodeA())
 	start := func(services string) {
 		h.start(t, "-bin-dir", h.path("bin"), "-executables", image, "-serve", services)
-		h.awaitConflist(t, "agent.sock", services != "")
+		if services == "" {
+			h.awaitConflistWithout(t, "agent.sock")
+		} else {
+			h.awaitConflistWith(t, "agent.sock")
+		}
 		h.awaitPlugins(t)
 	}
 	recorded := func() (links []string) {
@@ -65,7 +69,7 @@ func TestOnlyAPodsOwnFaultFailsItsCheck(t *testing.T) {
 	broken.inside().do(t, "ip addr flush dev eth0")
 
 	api.Delete("nodes", "a")
-	h.status(t, notReady)
+	h.awaitStatus(t, notReady)
 	require.NoError(t, sound.check(t), "while the node is not ready")
 
 	h.kill(t)

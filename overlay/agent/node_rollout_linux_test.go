@@ -11,21 +11,22 @@ import (
 	"github.com/stretchr/testify/require"
 
 	"github.com/cnikit/cnikit/cni/install"
+	"github.com/cnikit/cnikit/internal/codes"
 	"github.com/cnikit/cnikit/internal/test/fakeapi"
 )
 
 const strictProbe = "/readyz/strict"
 
-// stopsRollout waits until the strict probe fails for a cause, and requires that the node stays ready.
-func (h *host) stopsRollout(t *testing.T, c cause) {
+// awaitBlocker waits until the strict probe fails because of the finding, and requires that the node stays ready.
+func (h *host) awaitBlocker(t *testing.T, f finding) {
 	t.Helper()
-	h.serves(t, "/readyz", "200 OK")
-	h.status(t, func(r report) bool { return c.in(findingsAt(r.Findings, "blocker")) })
-	h.serves(t, strictProbe, append([]string{"503 "}, c.values...)...)
+	h.awaitPage(t, "/readyz", "200 OK")
+	h.awaitStatus(t, func(r report) bool { return f.in(findingsAt(r.Findings, "blocker")) })
+	h.awaitPage(t, strictProbe, append([]string{"503 "}, f.Text...)...)
 	h.awaitSocket(t)
-	headline, _, _ := strings.Cut(h.cli(t, exitOK, "status"), "\n")
+	headline, _, _ := strings.Cut(h.runCommand(t, exitOK, "status"), "\n")
 	require.Contains(t, headline, ": degraded: ")
-	for _, value := range c.values {
+	for _, value := range f.Text {
 		require.Contains(t, headline, value)
 	}
 }
@@ -36,21 +37,21 @@ func TestARolloutWaitsForTheSources(t *testing.T) {
 	api := newShopAPI(t, h)
 	api.forbidPolicies()
 	h.startOn(t, api, "-network-policy")
-	h.stopsRollout(t, finding("rollout-blocked", "", "NetworkPolicies"))
+	h.awaitBlocker(t, finding{Code: codes.RolloutBlocked, Text: []string{"NetworkPolicies"}})
 
 	api.permit()
-	h.serves(t, strictProbe, "200 OK")
+	h.awaitPage(t, strictProbe, "200 OK")
 
 	_, port, _ := strings.Cut(api.endpoint.Address, ":")
 	h.do(t, "iptables -A INPUT -p tcp --dport "+port+" -j REJECT")
 	api.endpoint.CloseClientConnections()
-	r := h.status(t, func(r report) bool { return len(r.Source) > 0 && len(r.Warnings) > 0 })
+	r := h.awaitStatus(t, func(r report) bool { return len(r.Source) > 0 && len(r.Warnings) > 0 })
 	require.Empty(t, r.Blockers, "a later outage")
-	h.serves(t, strictProbe, "200 OK")
+	h.awaitPage(t, strictProbe, "200 OK")
 
 	h.stop(t)
 	h.startOn(t, api)
-	h.stopsRollout(t, finding("", "", api.endpoint.Address))
+	h.awaitBlocker(t, finding{Text: []string{api.endpoint.Address}})
 }
 
 func TestARolloutStopsWithoutThePermissionToWatch(t *testing.T) {
@@ -70,10 +71,10 @@ func TestARolloutStopsWithoutThePermissionToWatch(t *testing.T) {
 	})
 
 	h.startOn(t, api, "-network-policy")
-	h.serves(t, "/metrics", "cnikit_policy_listed 1")
+	h.awaitPage(t, "/metrics", "cnikit_policy_listed 1")
 
 	close(listed)
-	h.serves(t, strictProbe, "503 ", "watch ")
+	h.awaitPage(t, strictProbe, "503 ", "watch ")
 }
 
 func TestARolloutStopsIfNewPodsCannotStart(t *testing.T) {
@@ -84,14 +85,14 @@ func TestARolloutStopsIfNewPodsCannotStart(t *testing.T) {
 	h.start(t)
 
 	needsAbsent := strings.Replace(install.BridgeTemplate, "{{json .BridgeType}}", `"absent"`, 1)
-	for template, c := range map[string]cause{
-		needsAbsent: finding("plugin-missing", "", "absent"),
-		"{{":        finding("invalid-conflist", "", "-conflist-template"),
+	for template, c := range map[string]finding{
+		needsAbsent: {Code: codes.PluginMissing, Text: []string{"absent"}},
+		"{{":        {Code: codes.InvalidConflist, Text: []string{"-conflist-template"}},
 	} {
-		h.serves(t, strictProbe, "200 OK")
+		h.awaitPage(t, strictProbe, "200 OK")
 		h.put(t, "t", template)
 		h.restart(t)
-		h.stopsRollout(t, c)
+		h.awaitBlocker(t, c)
 		require.NoError(t, os.Remove(h.path("t")))
 		h.restart(t)
 	}
@@ -99,53 +100,58 @@ func TestARolloutStopsIfNewPodsCannotStart(t *testing.T) {
 
 func TestAnAgentThatCannotFindItsNodeIsDegraded(t *testing.T) {
 	t.Parallel()
-	h := newCluster(t, 1).up(t).hosts[0]
+	h := newCluster(t, 1).start(t).hosts[0]
 
 	h.stop(t)
 	h.start(t, "-node=typo")
-	h.serves(t, strictProbe, "503 ", `"typo"`)
+	h.awaitPage(t, strictProbe, "503 ", `"typo"`)
 	h.awaitSocket(t)
-	require.Regexp(t, `^node typo: degraded: .*"typo"`, h.cli(t, exitOK, "status"))
+	require.Regexp(t, `^node typo: degraded: .*"typo"`, h.runCommand(t, exitOK, "status"))
 }
 
 func TestARolloutStopsAtASkippedTunnelStep(t *testing.T) {
 	long(t)
 	c := newWireGuardCluster(t)
 	c.publishKeys(t)
-	c.up(t, "-also-receive=wireguard")
+	c.start(t, "-also-receive=wireguard")
 	a, b := c.hosts[0], c.hosts[1]
 
 	a.restart(t, "-backend=wireguard") // without the status file
-	a.stopsRollout(t, finding("tunnel-step-skipped", "-backend=wireguard", "skips a step"))
+	skipped := finding{Code: codes.TunnelStepSkipped, Subject: "-backend=wireguard", Text: []string{"skips a step"}}
+	a.awaitBlocker(t, skipped)
 
 	a.replace(t, "-backend=wireguard")
 	a.do(t, "iptables -A OUTPUT -d 10.244.2.0 -p tcp --dport 9")
 	require.Eventually(t, func() bool { // an attempt sends at most two SYNs, so one has failed by then
 		return regexp.MustCompile(`-c ([3-9]|\d\d+) \d+`).MatchString(a.do(t, "iptables -v -S OUTPUT 1"))
 	}, patience, 10*step)
-	a.stopsRollout(t, finding("tunnel-step-skipped", "-backend=wireguard", "skips a step"))
+	a.awaitBlocker(t, skipped)
 
 	a.replace(t, "-also-receive=wireguard") // a rollback
-	a.serves(t, strictProbe, "200 OK")
+	a.awaitPage(t, strictProbe, "200 OK")
 
 	a.replace(t, "-backend=wireguard", "-interrupt-traffic")
-	a.serves(t, strictProbe, "200 OK")
+	a.awaitPage(t, strictProbe, "200 OK")
 
 	b.replace(t, "-backend=wireguard") // the last node has nothing to wait for
-	b.serves(t, strictProbe, "200 OK")
+	b.awaitPage(t, strictProbe, "200 OK")
 	c.requireMesh(t)
 }
 
 func TestARolloutPassesAFullNode(t *testing.T) {
 	t.Parallel()
-	h := newHost(t, member("a", "192.0.2.1", "10.244.1.0/30", "fd00:1::/64"))
+	h := newHost(t, newNode("a", "192.0.2.1", "10.244.1.0/30", "fd00:1::/64"))
 	h.startReady(t, h.pluginFlags(t)...)
 	h.addPod(t, "only")
 
 	h.restart(t, h.pluginFlags(t)...)
-	assert.Empty(t, h.warned(t, finding("ip-range-full", "")).Blockers)
-	h.serves(t, strictProbe, "200 OK")
+	assert.Empty(t, h.awaitOnlyFindings(t, finding{Code: codes.IPRangeFull}).Blockers)
+	h.awaitPage(t, strictProbe, "200 OK")
 }
+
+// probation repeats the constant in internal/status/excuses.go: for this long, a new agent is blamed for any fault of
+// the host. Nothing that the agent reports shows when it has ended.
+const probation = 5 * time.Second
 
 func TestARolloutPassesAFaultThatNoAgentCaused(t *testing.T) {
 	long(t)
@@ -154,13 +160,13 @@ func TestARolloutPassesAFaultThatNoAgentCaused(t *testing.T) {
 	h.putPlugin(t, "tuning", allVersions)
 	flags := h.pluginFlags(t, "-conflist-template", h.path("template"))
 	h.start(t, flags...)
-	h.serves(t, strictProbe, "200 OK")
+	h.awaitPage(t, strictProbe, "200 OK")
 
-	time.Sleep(5 * time.Second) // a new agent gets the blame for this long
+	time.Sleep(probation)
 	require.NoError(t, os.Remove(h.path("bin", "tuning")))
-	assert.Empty(t, h.warned(t, finding("plugin-missing", "", "tuning")).Blockers)
+	assert.Empty(t, h.awaitOnlyFindings(t, finding{Code: codes.PluginMissing, Text: []string{"tuning"}}).Blockers)
 	h.replace(t, flags...)
-	h.serves(t, strictProbe, "200 OK")
+	h.awaitPage(t, strictProbe, "200 OK")
 }
 
 // replace starts another agent as a rollout does, which leaves the status file.
@@ -172,31 +178,32 @@ func (h *host) replace(t *testing.T, flags ...string) {
 func TestARolloutStopsAtDirectRoutesThatTheNetworkDrops(t *testing.T) {
 	long(t)
 	const direct, sourceCheck = "-direct=same-link", " PREROUTING -t raw -i eth0 -s 10.244.0.0/16 -j DROP"
-	c := newCluster(t, 2).up(t)
+	c := newCluster(t, 2).start(t)
 	a, b := c.hosts[0], c.hosts[1]
 	b.do(t, "iptables -A"+sourceCheck)
 
 	for range 2 { // a restart does not forget it
 		offset := len(a.log())
 		a.replace(t, direct)
-		a.logsAfter(t, offset, "do not answer between pod IPs")
-		a.stopsRollout(t, finding("direct-routes-blocked", "-direct", "have not answered"))
+		a.awaitLogAfter(t, offset, "do not answer between pod IPs")
+		a.awaitBlocker(t, finding{Code: codes.DirectRoutesBlocked, Subject: "-direct", Text: []string{"have not answered"}})
 	}
 
 	a.replace(t, direct, "-interrupt-traffic")
-	a.serves(t, strictProbe, "200 OK")
+	a.awaitPage(t, strictProbe, "200 OK")
 	a.restart(t, direct) // as on a new cluster
-	assert.Empty(t, a.warned(t, finding("direct-routes-blocked", "-direct", `"b"`)).Blockers)
+	blocked := finding{Code: codes.DirectRoutesBlocked, Subject: "-direct", Text: []string{`"b"`}}
+	assert.Empty(t, a.awaitOnlyFindings(t, blocked).Blockers)
 
 	a.replace(t) // a rollback
-	a.serves(t, strictProbe, "200 OK")
+	a.awaitPage(t, strictProbe, "200 OK")
 	c.requireMesh(t)
 
 	b.do(t, "iptables -D"+sourceCheck, "iptables -A INPUT -p icmp -j DROP")
 	a.do(t, "iptables -A INPUT -p tcp --dport 9 -j DROP")
 	for _, h := range c.hosts {
 		h.replace(t, direct)
-		h.serves(t, strictProbe, "200 OK")
+		h.awaitPage(t, strictProbe, "200 OK")
 		b.do(t, "iptables -F INPUT")
 	}
 	c.requireMesh(t)
@@ -204,19 +211,19 @@ func TestARolloutStopsAtDirectRoutesThatTheNetworkDrops(t *testing.T) {
 
 func TestARolloutStopsAtDirectRoutesThatTheHostsFirewallDrops(t *testing.T) {
 	long(t)
-	c := newCluster(t, 2).up(t)
+	c := newCluster(t, 2).start(t)
 	a := c.hosts[0]
 	a.do(t, "iptables -A FORWARD -i eth0 -j REJECT")
 	c.requireMesh(t)
 
 	a.replace(t, "-direct=same-link")
-	a.warned(t, finding("firewall-drops-pods", ""))
-	a.stopsRollout(t, finding("direct-routes-blocked", "-direct", "chain FORWARD"))
+	a.awaitOnlyFindings(t, finding{Code: codes.FirewallDropsPods})
+	a.awaitBlocker(t, finding{Code: codes.DirectRoutesBlocked, Subject: "-direct", Text: []string{"chain FORWARD"}})
 
 	// Pods still cannot reach the outside, but direct routes did not cause that.
 	a.do(t, "iptables -I FORWARD -s 10.244.0.0/16,192.0.2.2 -j ACCEPT", "ip route replace default via 192.0.2.254")
-	a.serves(t, strictProbe, "200 OK")
-	a.warned(t, finding("firewall-drops-pods", "", "outside"))
+	a.awaitPage(t, strictProbe, "200 OK")
+	a.awaitOnlyFindings(t, finding{Code: codes.FirewallDropsPods, Text: []string{"outside"}})
 	c.requireMesh(t)
 }
 
@@ -229,23 +236,23 @@ func TestTheRollbackOfAStalledTunnelChangeRestoresTheNode(t *testing.T) {
 			for i := range c.nodes {
 				c.nodes[i].PodCIDRs = c.nodes[i].PodCIDRs[family : family+1]
 			}
-			c.up(t)
+			c.start(t)
 
 			updated := c.hosts[:2]
 			for _, h := range updated {
 				h.replace(t, change, "-tunnel-grace=30s")
 			}
 			for _, h := range updated {
-				h.warned(t, finding("tunnel-change-stalled", "", `"c"`))
+				h.awaitOnlyFindings(t, finding{Code: codes.TunnelChangeStalled, Text: []string{`"c"`}})
 			}
 			c.pods[0].requireCutOff(t, c.pods[2].ips[0], "the grace has ended")
 
 			for _, h := range updated {
 				h.replace(t)
-				h.serves(t, strictProbe, "200 OK")
+				h.awaitPage(t, strictProbe, "200 OK")
 			}
 			c.requireMesh(t)
-			updated[0].unwarned(t)
+			updated[0].awaitNoFindings(t)
 		})
 	}
 }

@@ -52,7 +52,7 @@ func TestASavedRulesetLosesThePortsOfDeletedPods(t *testing.T) {
 	require.NoError(t, p.del(t))
 
 	h.do(t, "nft -f "+h.path("saved.nft"))
-	h.shows(t, "nft list ruleset", "8080", 0)
+	h.awaitOutput(t, "nft list ruleset", "8080", 0)
 }
 
 func TestUninstallRemovesThePortsOfADeadPod(t *testing.T) {
@@ -64,7 +64,7 @@ func TestUninstallRemovesThePortsOfADeadPod(t *testing.T) {
 	h.stop(t)
 	require.NoError(t, server.Close())
 	require.NoError(t, p.ns.Remove())
-	h.shows(t, "ip link show type veth", ": veth", 0)
+	h.awaitOutput(t, "ip link show type veth", ": veth", 0)
 	require.Contains(t, h.do(t, "nft list ruleset"), "8080")
 
 	h.uninstall(t, exitOK)

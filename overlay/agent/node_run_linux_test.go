@@ -22,14 +22,14 @@ func TestAgentWritesTheConflistWhenTheTunnelIsUp(t *testing.T) {
 	t.Parallel()
 	h := newHost(t, nodeA(), nodeB())
 	h.start(t)
-	r := h.status(t, isReady)
+	r := h.awaitStatus(t, isReady)
 	assert.Equal(t, 1450, r.MTU)
 	assert.Empty(t, r.Problems)
 
 	list, err := chain.LoadNetwork(h.path("net.d"), "cnikit")
 	require.NoError(t, err)
 	assert.Equal(t, "cnikit-bridge", list.Plugins[0].Type)
-	h.routes(t, []string{"10.244.2.0/24", "fd00:2::/64"}, nil)
+	h.awaitRoutes(t, routes{present: []string{"10.244.2.0/24", "fd00:2::/64"}})
 	assert.Contains(t, h.state(t).String(), overlay.TunnelMAC("uid-b").String())
 }
 
@@ -42,7 +42,7 @@ func TestAgentStopsCleanlyAndLeavesItsState(t *testing.T) {
 	h.stop(t)
 	assert.NotEmpty(t, before.Diff(h.state(t)))
 	assert.FileExists(t, h.conflist())
-	assert.True(t, h.status(t, isReady).Ready, "that the agent is not there does not make the node unready")
+	assert.True(t, h.awaitStatus(t, isReady).Ready, "that the agent is not there does not make the node unready")
 }
 
 func TestTruncatedTopologyChangesNothing(t *testing.T) {
@@ -55,7 +55,7 @@ func TestTruncatedTopologyChangesNothing(t *testing.T) {
 	defer monitor.Close()
 
 	require.NoError(t, os.WriteFile(h.path("topology.json"), []byte(`{"version":1,"nodes":[{"name":"a"`), 0o644))
-	h.logsAfter(t, 0, "topology cannot be used")
+	h.awaitLogAfter(t, 0, "topology cannot be used")
 	changes, err := monitor.Changes()
 	require.NoError(t, err)
 	assert.Empty(t, changes)
@@ -69,15 +69,15 @@ func TestTruncatedTopologyChangesNothing(t *testing.T) {
 func TestBadNodesAreNamed(t *testing.T) {
 	t.Parallel()
 	h := newHost(t)
-	duplicate := member("duplicate", "192.0.2.9", "10.244.2.0/24", "fd00:9::/64")
+	duplicate := newNode("duplicate", "192.0.2.9", "10.244.2.0/24", "fd00:9::/64")
 	duplicate.Created = duplicate.Created.Add(time.Hour)
 	h.publish(t, nodeA(), nodeB(), duplicate,
-		member("malformed", "192.0.2.7", "10.244.7.0/33", "fd00:7::/64"),
+		newNode("malformed", "192.0.2.7", "10.244.7.0/33", "fd00:7::/64"),
 		overlay.Node{Name: "addressless", UID: "uid-h", PodCIDRs: []string{"10.244.8.0/24"}},
 	)
 
 	h.start(t)
-	r := h.status(t, isReady)
+	r := h.awaitStatus(t, isReady)
 	named := map[string]string{}
 	for _, p := range r.Problems {
 		named[p.Node] = p.Message
@@ -86,7 +86,7 @@ func TestBadNodesAreNamed(t *testing.T) {
 	assert.Contains(t, named["malformed"], "10.244.7.0/33")
 	assert.Contains(t, named["addressless"], "address")
 	assert.Contains(t, named["duplicate"], "10.244.2.0/24")
-	h.routes(t, []string{"10.244.2.0/24"}, nil)
+	h.awaitRoutes(t, routes{present: []string{"10.244.2.0/24"}})
 	assert.Contains(t, h.state(t).String(), overlay.TunnelMAC("uid-b").String())
 }
 
@@ -98,17 +98,20 @@ func TestAPodCIDRCannotTakeOverARouteOfTheHost(t *testing.T) {
 		"ip link add docker0 type bridge", "ip addr add 172.17.0.1/16 dev docker0", "ip link set docker0 up",
 	)
 
-	h.publish(t, nodeA(), nodeB(), member("c", "192.0.2.3", "172.17.3.0/24", "fd00:3::/64"))
+	h.publish(t, nodeA(), nodeB(), newNode("c", "192.0.2.3", "172.17.3.0/24", "fd00:3::/64"))
 	h.start(t, "-resync", "200ms")
-	r := h.status(t, isReady)
+	r := h.awaitStatus(t, isReady)
 	require.Len(t, r.Problems, 1)
 	assert.Equal(t, "c", r.Problems[0].Node)
 	assert.Contains(t, r.Problems[0].Message, "172.17.0.0/16")
-	h.routes(t, []string{"10.244.2.0/24", "fd00:3::/64"}, []string{"172.17.3.0/24"})
+	h.awaitRoutes(t, routes{
+		present: []string{"10.244.2.0/24", "fd00:3::/64"},
+		absent:  []string{"172.17.3.0/24"},
+	})
 
 	h.do(t, "ip link del docker0")
-	h.routes(t, []string{"10.244.2.0/24", "fd00:3::/64", "172.17.3.0/24"}, nil)
-	assert.Empty(t, h.status(t, func(r report) bool { return len(r.Problems) == 0 }).Problems)
+	h.awaitRoutes(t, routes{present: []string{"10.244.2.0/24", "fd00:3::/64", "172.17.3.0/24"}})
+	assert.Empty(t, h.awaitStatus(t, func(r report) bool { return len(r.Problems) == 0 }).Problems)
 }
 
 func TestOneAgentOfANetworkRunsOnAHost(t *testing.T) {
@@ -116,10 +119,10 @@ func TestOneAgentOfANetworkRunsOnAHost(t *testing.T) {
 	cnitest.NeedRoot(t) // other users cannot see the owner of the lock
 	h := newHost(t, nodeA())
 	h.startReady(t)
-	require.Len(t, h.locks(t), 1)
+	require.Len(t, h.lockFiles(t), 1)
 	pid := h.agent.Process.Pid
 
-	second := h.command(t, append([]string{"run"}, h.fileFlags()...)...)
+	second := h.prepare(t, append([]string{"run"}, h.fileFlags()...)...)
 	require.Error(t, second.Run())
 	assert.Contains(t, h.log(),
 		fmt.Sprintf("cnikit-agent: an agent of network \"cnikit\" runs on this host (pid %d): end it first\n", pid))
@@ -136,7 +139,7 @@ func TestOneAgentOfANetworkRunsOnAHost(t *testing.T) {
 		"-bridge", "br7", "-status-file=")
 
 	h.stop(t)
-	assert.Empty(t, h.locks(t))
+	assert.Empty(t, h.lockFiles(t))
 }
 
 // The new agent of an update does not need to wait for the old agent.
@@ -151,29 +154,29 @@ func TestANewAgentWaitsForTheOldOneToEnd(t *testing.T) {
 			old := h.agent
 			h.startWithLongTimeouts(t)
 			young := h.agent
-			h.logs(t, "waits until the other agent ends", 1)
+			h.awaitLog(t, "waits until the other agent ends", 1)
 
 			h.agent = old
 			end(h, t)
-			h.logs(t, "ready: pods can be attached", 2)
+			h.awaitLog(t, "ready: pods can be attached", 2)
 
 			h.agent = young
 			h.startWithLongTimeouts(t)
 			third := h.agent
-			h.logs(t, "waits until the other agent ends", 2)
+			h.awaitLog(t, "waits until the other agent ends", 2)
 			h.agent = third
 			h.stop(t) // while the new agent waits
 
 			h.agent = young
 			h.stop(t)
 			h.uninstall(t, exitOK)
-			assert.Empty(t, h.locks(t))
+			assert.Empty(t, h.lockFiles(t))
 		})
 	}
 }
 
-// watchers counts the agent's instances of inotify.
-func (h *host) watchers(t *testing.T) (count int) {
+// countWatchers counts the agent's instances of inotify.
+func (h *host) countWatchers(t *testing.T) (count int) {
 	t.Helper()
 	dir := filepath.Join("/proc", strconv.Itoa(h.agent.Process.Pid), "fd")
 	entries, err := os.ReadDir(dir)
@@ -201,7 +204,7 @@ func TestAgentWorksWithoutInotify(t *testing.T) {
 	h := newHost(t, nodeA())
 	h.startReady(t, h.pluginFlags(t)...)
 	assert.FileExists(t, h.conflist())
-	assert.Zero(t, h.watchers(t))
+	assert.Zero(t, h.countWatchers(t))
 
 	repaired := func() {
 		require.NoError(t, os.Remove(h.conflist()))
@@ -210,14 +213,14 @@ func TestAgentWorksWithoutInotify(t *testing.T) {
 	repaired()
 
 	h.publish(t, nodeA(), nodeB())
-	h.routes(t, []string{"10.244.2.0/24"}, nil)
+	h.awaitRoutes(t, routes{present: []string{"10.244.2.0/24"}})
 	assert.Equal(t, 1, strings.Count(h.log(), "the system grants no watch"), "once")
 
 	granted("1")
-	require.Eventually(t, func() bool { return h.watchers(t) == 1 }, patience, step)
+	require.Eventually(t, func() bool { return h.countWatchers(t) == 1 }, patience, step)
 	repaired()
 	h.publish(t, nodeA())
-	h.routes(t, nil, []string{"10.244.2.0/24"})
+	h.awaitRoutes(t, routes{absent: []string{"10.244.2.0/24"}})
 
 	h.replaceExecutable(t, "cnikit-ipam", "", 0o755)
 	awaitText(t, step, contentOf(h.path("bin", "cnikit-ipam")), func(s string) bool { return s != "" })
@@ -276,7 +279,7 @@ func TestWorkingStateStays(t *testing.T) {
 				a.start(t, a.pluginFlags(t, "-resync", "50ms")...)
 			}
 
-			r := a.status(t, func(r report) bool { // a slow start first reports the stored topology as stale
+			r := a.awaitStatus(t, func(r report) bool { // a slow start first reports the stored topology as stale
 				return c.want == "" || len(r.Problems) > 0 && strings.Contains(r.Problems[0].Message, c.want)
 			})
 			assert.True(t, r.Ready)
@@ -286,7 +289,7 @@ func TestWorkingStateStays(t *testing.T) {
 			if c.end != "" {
 				a.do(t, c.end)
 			}
-			a.status(t, func(r report) bool { return r.Ready && len(r.Problems) == 0 })
+			a.awaitStatus(t, func(r report) bool { return r.Ready && len(r.Problems) == 0 })
 			pods[0].reach(t, other)
 		})
 	}

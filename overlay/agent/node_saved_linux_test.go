@@ -58,16 +58,19 @@ func TestTheStateOfTheFirstReleaseIsTakenOver(t *testing.T) {
 	}
 
 	h.takeOver(t, this, "conflist")
-	fileShows(t, defaultStatus, `"device"`, 1)
+	awaitFileText(t, defaultStatus, `"device"`, 1)
 	h.runner.Path = []string{h.path("bin")}
 	h.requireIntact(t)
 	for path, old := range saved {
 		requireKeys(t, path, old, readJSON(t, path))
 	}
 
-	h.routes(t, []string{"10.244.2.0/24", "10.244.3.0/24"}, nil)
+	h.awaitRoutes(t, routes{present: []string{"10.244.2.0/24", "10.244.3.0/24"}})
 	h.do(t, `sed -i s/244\.3\./244.4./ `+h.path("topology.json"))
-	h.routes(t, []string{"10.244.2.0/24", "10.244.4.0/24"}, []string{"10.244.3.0/24"})
+	h.awaitRoutes(t, routes{
+		present: []string{"10.244.2.0/24", "10.244.4.0/24"},
+		absent:  []string{"10.244.3.0/24"},
+	})
 
 	h.deletePods(t)
 	h.stop(t)
@@ -134,7 +137,7 @@ func (h savedHost) deletePods(t *testing.T) {
 	require.NoError(t, h.runner.GC(ctx, list,
 		[]cni.Attachment{{ContainerID: "pod-4", IfName: "net1@x+y"}, {ContainerID: "owner-01", IfName: "eth0"}}))
 	h.requireLeases(t, "(pod-4|owner-01)/")
-	h.shows(t, "ip link", "alias cnikit:cnikit:", 1)
+	h.awaitOutput(t, "ip link", "alias cnikit:cnikit:", 1)
 
 	del("pod-4", "net1@x+y")
 	h.requireLeases(t, "owner-01/")

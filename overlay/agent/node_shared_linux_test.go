@@ -12,6 +12,7 @@ import (
 
 	"github.com/cnikit/cnikit/cni/install"
 	"github.com/cnikit/cnikit/cni/remote/server"
+	"github.com/cnikit/cnikit/internal/codes"
 	"github.com/cnikit/cnikit/internal/test/rig"
 	"github.com/cnikit/cnikit/overlay/agent/internal/conflist"
 )
@@ -34,18 +35,13 @@ func (h *host) appendPlugin(t *testing.T, kind string) {
 	h.editPlugins(t, func(plugins []any) []any { return append(plugins, map[string]any{"type": kind}) })
 }
 
-// chains waits until the conflist has these plugins behind the first.
-func (h *host) chains(t *testing.T, want ...string) {
+// awaitChained waits until the conflist has these plugins behind the first.
+func (h *host) awaitChained(t *testing.T, want ...string) {
 	t.Helper()
 	awaitText(t, step, contentOf(h.conflist()), func(text string) bool {
 		sameType := func(k conflist.Keys, kind string) bool { return k.Type == kind }
 		return slices.EqualFunc(conflist.KeysOf([]byte(text))[1:], want, sameType)
 	}, want)
-}
-
-func (h *host) notes(t *testing.T, text string) {
-	t.Helper()
-	fileShows(t, h.statusFile(), text, 2) // as text, and as a finding
 }
 
 func TestAnAppendedPluginStays(t *testing.T) {
@@ -58,28 +54,28 @@ func TestAnAppendedPluginStays(t *testing.T) {
 
 	h.appendPlugin(t, "mesh")
 	theirs := readText(t, h.conflist())
-	h.notes(t, "chained the plugin mesh, by an entry")
+	h.awaitNote(t, finding{Code: codes.ForeignPlugin, Text: []string{"mesh", "entry"}})
 
 	h.restart(t, flags...)
-	h.serves(t, strictProbe, "200 OK")
-	assert.Contains(t, h.cli(t, exitOK, "status"), "chained the plugin mesh")
+	h.awaitPage(t, strictProbe, "200 OK")
+	assert.Contains(t, h.runCommand(t, exitOK, "status"), "chained the plugin mesh")
 	assert.Equal(t, theirs, readText(t, h.conflist()), "an installer answers each write with one of its own")
 
 	h.editPlugins(t, func(plugins []any) []any { return slices.Delete(plugins, 1, 2) })
-	h.chains(t, portmapType, "mesh")
+	h.awaitChained(t, portmapType, "mesh")
 
 	h.put(t, "template", templateWith(`{"type":"tuning"}`))
 	h.restart(t, flags...)
-	h.chains(t, "tuning", portmapType, "mesh")
+	h.awaitChained(t, "tuning", portmapType, "mesh")
 	require.NoError(t, os.Remove(h.path("template")))
 	h.restart(t, flags...)
-	h.chains(t, portmapType, "mesh")
+	h.awaitChained(t, portmapType, "mesh")
 
 	// Even an agent that keeps an earlier conflist must not bring back what an uninstaller has removed.
 	h.put(t, "template", "{{")
 	h.restart(t, flags...)
 	h.editPlugins(t, func(plugins []any) []any { return plugins[:1] })
-	h.chains(t, portmapType)
+	h.awaitChained(t, portmapType)
 }
 
 func TestForeignPluginsCount(t *testing.T) {
@@ -100,21 +96,25 @@ func TestForeignPluginsCount(t *testing.T) {
 	} {
 		h.putPlugin(t, "mesh", `"0.4.0","1.0.0"`)
 		c.add()
-		h.awaitConflist(t, `"1.1.0"`, false)
-		h.awaitConflist(t, `"mesh"`, file != dropIn)
+		h.awaitConflistWithout(t, `"1.1.0"`)
+		if file == dropIn {
+			h.awaitConflistWithout(t, `"mesh"`)
+		} else {
+			h.awaitConflistWith(t, `"mesh"`)
+		}
 
 		require.NoError(t, os.Remove(h.path("bin", "mesh")))
-		missing := finding("plugin-missing", file, "needs mesh", "reinstall")
-		assert.Empty(t, h.warned(t, missing).Blockers, "no agent has caused it")
-		h.check(t, exitFindings).has(t, "fail", "plugins", missing)
+		missing := finding{Code: codes.PluginMissing, Subject: file, Text: []string{"needs mesh", "reinstall"}}
+		assert.Empty(t, h.awaitOnlyFindings(t, missing).Blockers, "no agent has caused it")
+		h.check(t, exitFindings).require(t, "fail", "plugins", missing)
 
 		c.remove()
-		h.unwarned(t)
-		h.awaitConflist(t, `"1.1.0"`, true)
+		h.awaitNoFindings(t)
+		h.awaitConflistWith(t, `"1.1.0"`)
 	}
 
 	h.put(t, "net.d/cnikit/50-mesh.conf", `{"type": `)
-	h.warned(t, finding("invalid-drop-in", dropIn))
+	h.awaitOnlyFindings(t, finding{Code: codes.InvalidDropIn, Subject: dropIn})
 }
 
 func TestATemplateGetsHostPorts(t *testing.T) {
@@ -123,15 +123,15 @@ func TestATemplateGetsHostPorts(t *testing.T) {
 	flags := h.pluginFlags(t, "-conflist-template", h.path("template"))
 	h.put(t, "template", install.BridgeTemplate)
 	h.startReady(t, flags...)
-	h.chains(t, portmapType)
+	h.awaitChained(t, portmapType)
 
 	h.put(t, "template", templateWith(`{"type": "ports", "capabilities": {"portMappings": true}}`))
 	h.restart(t, flags...)
-	h.chains(t, "ports")
+	h.awaitChained(t, "ports")
 
 	h.put(t, "template", strings.Replace(install.BridgeTemplate, "range .Chained", "if false", 1))
 	h.restart(t, flags...)
-	h.notes(t, "hostPort of pods is ignored")
+	h.awaitNote(t, finding{Code: codes.HostPortsIgnored})
 }
 
 // Multus 4.2.1 to 4.3.0 omits the plugin's own keys from DEL, so the agent hears nothing of it.
@@ -143,7 +143,7 @@ func TestRecordsFollowTheKernel(t *testing.T) {
 	h.addPod(t, "ended").vanish(t)
 
 	records := &server.Notices{Dir: conflist.RecordsDir(h.path("leases"), "cnikit")}
-	h.logs(t, "pod detached", 1)
+	h.awaitLog(t, "pod detached", 1)
 	rig.Await(t, "only the running pod has a record", func() bool {
 		all, err := records.Attachments()
 		return err == nil && len(all) == 1 && all[0].ContainerID == "running"
@@ -155,18 +155,18 @@ func TestAPluginThatLowersTheCNIVersionIsNamed(t *testing.T) {
 	t.Parallel()
 	h := newHost(t, nodeA())
 	h.startReady(t, h.pluginFlags(t)...)
-	lowered := finding("cni-version-lowered", "", "mesh")
+	lowered := finding{Code: codes.CNIVersionLowered, Text: []string{"mesh"}}
 
 	// The agent's image has no shell.
 	h.replaceExecutable(t, "mesh", "#!/absent/sh\n", 0o755)
 	h.put(t, "net.d/cnikit/50-mesh.conf", `{"type": "mesh"}`)
-	h.awaitConflist(t, "1.1.0", false)
-	requireFinding(t, findingsAt(h.warned(t, lowered).Findings, "advisory"), lowered)
+	h.awaitConflistWithout(t, "1.1.0")
+	requireFinding(t, findingsAt(h.awaitOnlyFindings(t, lowered).Findings, "advisory"), lowered)
 	h.check(t, exitOK)
 
 	h.putPlugin(t, "mesh", `"0.4.0","1.0.0"`)
-	h.status(t, func(r report) bool { return len(r.Warnings) == 0 && lowered.in(r.NoteFindings) })
+	h.awaitStatus(t, func(r report) bool { return len(r.Warnings) == 0 && lowered.in(r.NoteFindings) })
 
 	h.putPlugin(t, "mesh", allVersions)
-	h.status(t, func(r report) bool { return len(r.Warnings) == 0 && !lowered.in(r.NoteFindings) })
+	h.awaitStatus(t, func(r report) bool { return len(r.Warnings) == 0 && !lowered.in(r.NoteFindings) })
 }

@@ -7,6 +7,8 @@ import (
 	"testing"
 
 	"github.com/stretchr/testify/require"
+
+	"github.com/cnikit/cnikit/internal/codes"
 )
 
 // addGateway attaches a pod that answers for the address of a remote site, and a client with a route through it.
@@ -21,9 +23,9 @@ func (r *gateRig) addGateway() (gateway, client *pod, site netip.Addr) {
 // runWithPolicies starts the agent, and waits until it enforces the policies.
 func (r *gateRig) runWithPolicies(flags ...string) {
 	r.run(append(flags, "-network-policy")...)
-	r.awaitConflist(r.t, `"gate"`, true)
-	r.serves(r.t, "/metrics", "cnikit_policy_listed 1")
-	r.status(r.t, policiesHold)
+	r.awaitConflistWith(r.t, `"gate"`)
+	r.awaitPage(r.t, "/metrics", "cnikit_policy_listed 1")
+	r.awaitStatus(r.t, policiesHold)
 }
 
 func TestAPodWithSpoofedPacketsIsNamed(t *testing.T) {
@@ -33,18 +35,21 @@ func TestAPodWithSpoofedPacketsIsNamed(t *testing.T) {
 	gateway, client, site := r.addGateway()
 	client.requireCutOff(t, site, "the audit mode of a namespace leaves the guard on")
 
-	dropped := finding("spoofed-packets", "vpn/gateway", "are dropped", "-network-policy-routers", "policyRouters")
-	r.awaitWarning(t, dropped, true)
+	dropped := finding{
+		Code: codes.SpoofedPackets, Subject: "vpn/gateway",
+		Text: []string{"are dropped", "-network-policy-routers", "policyRouters"},
+	}
+	r.awaitFinding(t, dropped)
 
-	now := r.status(t, isReady)
-	require.False(t, finding("spoofed-packets", "free/client").in(now.warnings()))
+	now := r.awaitStatus(t, isReady)
+	require.False(t, finding{Code: codes.SpoofedPackets, Subject: "free/client"}.in(now.warnings()))
 	requireFinding(t, findingsAt(now.Findings, "advisory"), dropped) // does not fail the command check
-	r.serves(t, "/metrics", `cnikit_agent_findings{code="spoofed-packets"} 1`)
-	r.serves(t, "/readyz/strict", "200 OK")
+	r.awaitPage(t, "/metrics", `cnikit_agent_findings{code="spoofed-packets"} 1`)
+	r.awaitPage(t, strictProbe, "200 OK")
 
 	gateway.inside().do(t, "ip link set eth0 down")
 	r.do(t, "nft flush set bridge cnikit_sources_cnikit spoofing") // as the kernel does after a minute
-	r.awaitWarning(t, dropped, false)
+	r.awaitNoFinding(t, dropped)
 }
 
 func TestClusterWideAuditOnlyCountsSpoofedPackets(t *testing.T) {
@@ -53,7 +58,7 @@ func TestClusterWideAuditOnlyCountsSpoofedPackets(t *testing.T) {
 	r.runWithPolicies("-network-policy-audit")
 	_, client, site := r.addGateway()
 	client.reach(t, site)
-	r.awaitWarning(t, finding("spoofed-packets", "vpn/gateway", "would be dropped"), true)
+	r.awaitFinding(t, finding{Code: codes.SpoofedPackets, Subject: "vpn/gateway", Text: []string{"would be dropped"}})
 
 	r.kill(t)
 	r.add("free/late")
@@ -61,14 +66,14 @@ func TestClusterWideAuditOnlyCountsSpoofedPackets(t *testing.T) {
 
 	r.api.forbidPolicies() // audit mode ends without the lists
 	r.run("-network-policy")
-	r.shows(t, "nft list chain bridge cnikit_sources_cnikit reported", "drop", 1)
+	r.awaitOutput(t, "nft list chain bridge cnikit_sources_cnikit reported", "drop", 1)
 	client.requireCutOff(t, site, "after audit mode")
 
 	r.stop(t)
 	r.api.permit()
 	r.runWithPolicies("-network-policy-routers=vpn")
 	client.reach(t, site)
-	r.awaitWarning(t, finding("spoofed-packets", ""), false)
+	r.awaitNoFinding(t, finding{Code: codes.SpoofedPackets})
 }
 
 // testTakeOverOfCounters changes between this release and one whose drops lack counters. A pod that spoofs stays cut
@@ -79,15 +84,15 @@ func testTakeOverOfCounters(t *testing.T, old release) {
 		if r.agent != nil {
 			r.stop(t)
 		}
-		agent := r.command(t, slices.Concat([]string{"run"}, r.flags, flags, []string{
+		agent := r.prepare(t, slices.Concat([]string{"run"}, r.flags, flags, []string{
 			"-source=kube", "-kubeconfig", r.api.endpoint.Kubeconfig(), "-network-policy", "-log-level=debug",
 			"-bin-dir", r.path("bin"), "-executables", release.plugins,
 		})...)
 		logged := len(r.log())
 		agent.Path = release.agent
 		r.launch(t, agent)
-		r.logsAfter(t, logged, `target="policy rules" converged=true`)
-		r.logsAfter(t, logged, "target=conflist converged=true")
+		r.awaitLogAfter(t, logged, `target="policy rules" converged=true`)
+		r.awaitLogAfter(t, logged, "target=conflist converged=true")
 	}
 	start(old)
 	_, client, site := r.addGateway()
@@ -101,14 +106,14 @@ func testTakeOverOfCounters(t *testing.T, old release) {
 	}
 
 	start(this)
-	r.requireCountedDrops(t, "bridge cnikit_sources_cnikit", "inet cnikit_policy_cnikit", "inet cnikit_hostports")
+	r.awaitCountedDrops(t, "bridge cnikit_sources_cnikit", "inet cnikit_policy_cnikit", "inet cnikit_hostports")
 	requireEnforced("after the upgrade")
 
 	start(this, "-network-policy-audit")
 	client.reach(t, site)
 
 	start(old)
-	r.shows(t, "nft list chain bridge cnikit_sources_cnikit prerouting", "counter", 0)
+	r.awaitOutput(t, "nft list chain bridge cnikit_sources_cnikit prerouting", "counter", 0)
 	requireEnforced("after the rollback")
 	require.NoError(t, r.add("free/late").del(t))
 }

@@ -10,6 +10,7 @@ import (
 	"github.com/stretchr/testify/assert"
 	"github.com/stretchr/testify/require"
 
+	"github.com/cnikit/cnikit/internal/codes"
 	"github.com/cnikit/cnikit/internal/test/rig"
 	"github.com/cnikit/cnikit/overlay"
 )
@@ -19,22 +20,23 @@ func TestAgentReportsWhyItIsNotReady(t *testing.T) {
 	for name, c := range map[string]struct {
 		flags  []string
 		nodes  []overlay.Node
-		reason cause
+		reason finding
 	}{
 		"mtu beyond the underlay": {
 			flags: []string{"-mtu", "1500"}, nodes: []overlay.Node{nodeA()},
-			reason: finding("mtu-too-large", "eth0", "mtu=1500", "1450"),
+			reason: finding{Code: codes.MTUTooLarge, Subject: "eth0", Text: []string{"mtu=1500", "1450"}},
 		},
 		"own node is not in the topology": {
-			nodes: []overlay.Node{nodeB()}, reason: finding("node-problem", "a", `which are "b"`),
+			nodes:  []overlay.Node{nodeB()},
+			reason: finding{Code: codes.NodeProblem, Subject: "a", Text: []string{`which are "b"`}},
 		},
 		"own node has no address": {
 			nodes:  []overlay.Node{{Name: "a", UID: "uid-a", PodCIDRs: []string{"10.244.1.0/24"}}},
-			reason: finding("node-problem", "a", "address"),
+			reason: finding{Code: codes.NodeProblem, Subject: "a", Text: []string{"address"}},
 		},
 		"the address is another machine's": {
-			nodes:  []overlay.Node{member("a", "192.0.2.77", "10.244.1.0/24", "fd00:1::/64")},
-			reason: finding("underlay-address", "192.0.2.77"),
+			nodes:  []overlay.Node{newNode("a", "192.0.2.77", "10.244.1.0/24", "fd00:1::/64")},
+			reason: finding{Code: codes.UnderlayAddress, Subject: "192.0.2.77"},
 		},
 	} {
 		t.Run(name, func(t *testing.T) {
@@ -42,7 +44,7 @@ func TestAgentReportsWhyItIsNotReady(t *testing.T) {
 			h := newHost(t)
 			h.publish(t, c.nodes...)
 			h.start(t, c.flags...)
-			h.notReadyFor(t, c.reason)
+			h.awaitFirstNotReady(t, c.reason)
 			assert.NoFileExists(t, h.conflist())
 			assert.NotContains(t, h.state(t).String(), "vxlan")
 		})
@@ -59,16 +61,16 @@ func TestReadinessIsLogged(t *testing.T) {
 			h := newHost(t, nodeA())
 			h.put(t, "template", `{"cniVersion":"1.0.0","name":{{json .Name}},"plugins":[{{range .Subnets}}{"type":"mine"}{{end}}]}`)
 			h.start(t, append([]string{"-resync", "20ms", "-conflist-template", h.path("template")}, flags...)...)
-			h.logsAfter(t, 0, `level=WARN msg="not ready" reason="-conflist-template=\"`+h.path("template")+
+			h.awaitLogAfter(t, 0, `level=WARN msg="not ready" reason="-conflist-template=\"`+h.path("template")+
 				`\": result of template: parse network configuration: decode JSON: line 1, `)
 
 			h.stop(t)
 			h.start(t, append([]string{"-resync", "20ms"}, flags...)...)
-			h.logsAfter(t, 0, `level=INFO msg="ready: pods can be attached"`)
+			h.awaitLogAfter(t, 0, `level=INFO msg="ready: pods can be attached"`)
 
 			before := len(h.log())
 			h.do(t, "ip link del cnikit.5000")
-			h.logsAfter(t, before, "msg=round")
+			h.awaitLogAfter(t, before, "msg=round")
 			h.stop(t)
 
 			assert.Equal(t, 1, strings.Count(h.log(), "not ready"), "an unchanged state is logged once")
@@ -82,7 +84,7 @@ func TestAgentRefusesAnUnderlayTooNarrowForIPv6(t *testing.T) {
 	h := newHostOn(t, 1300)
 	h.publish(t, nodeA())
 	h.start(t)
-	h.notReadyFor(t, finding("pod-mtu", "", "1300", "1250", "1280", "1330"))
+	h.awaitFirstNotReady(t, finding{Code: codes.PodMTU, Text: []string{"1300", "1250", "1280", "1330"}})
 	assert.NoFileExists(t, h.conflist())
 }
 
@@ -90,10 +92,10 @@ func TestAgentReportsAMissingTopology(t *testing.T) {
 	t.Parallel()
 	h := newHost(t)
 	h.start(t)
-	h.notReadyFor(t, finding("source-error", "", "topology.json"))
+	h.awaitFirstNotReady(t, finding{Code: codes.SourceError, Text: []string{"topology.json"}})
 
 	h.publish(t, nodeA())
-	h.status(t, isReady)
+	h.awaitStatus(t, isReady)
 }
 
 func TestTheStatusShowsFaultsOfTheTopologyFile(t *testing.T) {
@@ -102,14 +104,14 @@ func TestTheStatusShowsFaultsOfTheTopologyFile(t *testing.T) {
 	h.publishText(t,
 		`{"version":1,"nodes":[{"name":"a","uid":"u","podCIDRs":"10.244.1.0/24","addresses":["192.0.2.1"]},{"name":"b"}]}`)
 	h.start(t)
-	r := h.status(t, notReady)
+	r := h.awaitStatus(t, notReady)
 	const wrongType = `node "a" (entry 1): podCIDRs: want a list of strings, not a string; the node is left out`
 	assert.Equal(t, wrongType, r.Reason, "the own entry is the cause, not that the node is not there")
 	assert.Equal(t, []string{wrongType}, r.Source)
 
 	h.publishText(t,
 		`{"version":1,"nodes":[{"name":"a","uid":"u","podCIDRs":["10.244.1.0/24"],"adresses":["192.0.2.1"]},{"uid":7}]}`)
-	r = h.status(t, func(r report) bool {
+	r = h.awaitStatus(t, func(r report) bool {
 		return strings.Contains(r.Reason, `key "adresses" is not known`) &&
 			strings.Contains(r.Reason, "do not contain an IPv4 or IPv6 unicast address")
 	})
@@ -117,27 +119,27 @@ func TestTheStatusShowsFaultsOfTheTopologyFile(t *testing.T) {
 	assert.Len(t, r.Source, 2)
 
 	h.publishText(t, `{"version":1,"nodes":[{"name":7}]}`)
-	h.status(t, func(r report) bool {
+	h.awaitStatus(t, func(r report) bool {
 		return strings.Contains(r.Reason, "entry 1: name: want") &&
 			strings.Contains(r.Reason, `node "a": is not among the nodes`)
 	})
 
 	h.publish(t, nodeA())
-	h.status(t, func(r report) bool { return r.Ready && len(r.Source) == 0 })
+	h.awaitStatus(t, func(r report) bool { return r.Ready && len(r.Source) == 0 })
 
 	h.publishText(t, `{"version":1,`)
-	r = h.status(t, func(r report) bool { return len(r.Source) > 0 })
+	r = h.awaitStatus(t, func(r report) bool { return len(r.Source) > 0 })
 	assert.True(t, r.Ready, "the nodes read before stay")
 	assert.Contains(t, r.Source[0], "line 1, column 13")
 	h.publish(t, nodeA())
-	h.status(t, func(r report) bool { return len(r.Source) == 0 })
+	h.awaitStatus(t, func(r report) bool { return len(r.Source) == 0 })
 }
 
 func TestTheConflistIsHeldBackIfTheInterfaceIsNotABridge(t *testing.T) {
 	t.Parallel()
 	h := newHost(t, nodeA())
 	h.start(t, "-bridge", "eth0")
-	h.notReadyFor(t, finding("bridge-unusable", "eth0", `"veth"`))
+	h.awaitFirstNotReady(t, finding{Code: codes.BridgeUnusable, Subject: "eth0", Text: []string{`"veth"`}})
 	assert.NoFileExists(t, h.conflist())
 }
 
@@ -156,14 +158,15 @@ func TestTheConflistStaysWhenTheBridgeBecomesSomethingElse(t *testing.T) {
 			if whileDown {
 				h.stop(t)
 			}
-			h.locked(t, func() { // otherwise the agent would make the bridge between the two commands
+			h.runLocked(t, func() { // otherwise the agent would make the bridge between the two commands
 				h.do(t, "ip link del cni0", "ip link add cni0 type veth peer name other")
 			})
 			if whileDown {
 				h.start(t, flags...)
 			}
 
-			reason := h.notReadyFor(t, finding("bridge-unusable", "cni0", `"veth"`)).Reason
+			unusable := finding{Code: codes.BridgeUnusable, Subject: "cni0", Text: []string{`"veth"`}}
+			reason := h.awaitFirstNotReady(t, unusable).Reason
 			require.ErrorContains(t, h.runtimeStatus(t), reason)
 			require.ErrorContains(t, h.newPod(t, "late").add(t), "cni0")
 			require.NoError(t, p.del(t))
@@ -175,13 +178,13 @@ func TestTheConflistStaysWhenTheBridgeBecomesSomethingElse(t *testing.T) {
 			}
 
 			h.do(t, "ip link del cni0")
-			h.status(t, isReady)
+			h.awaitStatus(t, isReady)
 			assert.FileExists(t, h.conflist())
 			require.NoError(t, p.add(t))
 			require.NoError(t, p.del(t))
 
 			h.do(t, "ip link set eth0 mtu 1400")
-			h.status(t, func(r report) bool { return r.Ready && r.MTU == 1350 })
+			h.awaitStatus(t, func(r report) bool { return r.Ready && r.MTU == 1350 })
 		})
 	}
 }
@@ -204,28 +207,28 @@ func TestAStaleFileDoesNotReportReadyForLong(t *testing.T) {
 			}
 
 			api := newAPIServer(t, h)
-			api.setSilent(true)
+			api.hang()
 			h.startOn(t, api, "-cache-file=")
 			if c.want != "" {
-				h.notReadyFor(t, finding("tunnel-down", "cnikit.5000", c.want))
+				h.awaitFirstNotReady(t, finding{Code: codes.TunnelDown, Subject: "cnikit.5000", Text: []string{c.want}})
 				return
 			}
 
 			rig.Await(t, "the agent sends a request", func() bool { return len(api.Requests()) > 0 })
-			before := h.status(t, func(report) bool { return true })
+			before := h.awaitStatus(t, func(report) bool { return true })
 			assert.True(t, before.Ready, "a restart is not an outage")
 
 			api.endpoint.Down()
-			r := h.status(t, func(r report) bool { return len(r.Source) > 0 })
+			r := h.awaitStatus(t, func(r report) bool { return len(r.Source) > 0 })
 			assert.True(t, r.Ready, "nor is an API server that is down")
 			assert.Equal(t, before.PodCIDRs, r.PodCIDRs)
 			h.do(t, "ip link del cnikit.5000")
-			h.notReadyFor(t, apiServerDown()) // which could bring it back
+			h.awaitFirstNotReady(t, apiServerDown()) // which could bring it back
 
-			api.setSilent(false)
+			api.resume()
 			api.put(nodeA())
 			api.endpoint.Up()
-			h.status(t, isReady)
+			h.awaitStatus(t, isReady)
 		})
 	}
 }
@@ -241,7 +244,7 @@ func TestAStaleFileDoesNotComplainForLong(t *testing.T) {
 	api := newAPIServer(t, h)
 	api.endpoint.Down()
 	h.startOn(t, api, "-cache-file=")
-	h.awaitReason(t, apiServerDown())
+	h.awaitNotReady(t, apiServerDown())
 }
 
 // Plugins read the file with every STATUS, so it stays short in a large network.
@@ -257,7 +260,7 @@ func TestTheStatusListsOnlySoManyProblems(t *testing.T) {
 
 	h.publish(t, nodes...)
 	h.start(t)
-	r := h.status(t, isReady)
+	r := h.awaitStatus(t, isReady)
 	assert.Len(t, r.Problems, listed)
 	assert.Equal(t, 20, r.Omitted)
 }

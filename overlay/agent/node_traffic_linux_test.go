@@ -11,6 +11,7 @@ import (
 	"github.com/stretchr/testify/require"
 
 	"github.com/cnikit/cnikit/cni/cnitest"
+	"github.com/cnikit/cnikit/internal/codes"
 	"github.com/cnikit/cnikit/internal/test/testenv"
 )
 
@@ -33,8 +34,8 @@ func TestTraffic(t *testing.T) {
 		remove  = stage{name: "remove", flags: "-flannel=remove", check: podsLeft, translates: true}
 	)
 	thereAndBack := []stage{
-		vxlan, receive.with(publishesKey), send.with(plansRemoval), wireguard.with(lacksVXLAN), send, receive,
-		vxlan.with(lacksWireGuard),
+		vxlan, receive.with(publishNewKey), send.with(requirePlannedRemoval), wireguard.with(awaitNoVXLAN), send, receive,
+		vxlan.with(awaitNoWireGuard),
 	}
 	fromFlannel := []stage{flannel, beside, bypass, remove}
 	for _, j := range []journey{
@@ -144,43 +145,43 @@ func (s stage) with(then func(*testing.T, *matrix, int, bool)) stage {
 	return s
 }
 
-func publishesKey(t *testing.T, m *matrix, node int, last bool) {
+func publishNewKey(t *testing.T, m *matrix, node int, last bool) {
 	h, other := m.hosts[node], 1-node
 	if !last {
-		h.check(t, exitFindings).has(t, "fail", "options",
-			finding("wireguard-peer-without-key", m.nodes[other].Name, "1 of 1"))
+		h.check(t, exitFindings).require(t, "fail", "options",
+			finding{Code: codes.WireGuardPeerWithoutKey, Subject: m.nodes[other].Name, Text: []string{"1 of 1"}})
 		require.Empty(t, m.hosts[other].check(t, exitFindings, "-also-receive=wireguard").of("fail", "sysctls"))
 		for _, routes := range []string{"ip -4 route", "ip -6 route"} {
-			m.hosts[other].shows(t, routes, fmt.Sprint("mtu lock ", m.stages[node].mtu), 1)
+			m.hosts[other].awaitOutput(t, routes, fmt.Sprint("mtu lock ", m.stages[node].mtu), 1)
 		}
 		requireTooLarge(t, m.pods[other], m.pods[node], 1450)
 	}
-	m.publishKey(t, node, h.keyCommand(t, "public-key"))
+	m.publishKey(t, node, h.runKeyCommand(t, "public-key"))
 	if last {
-		h.checkPasses(t)
-		m.hosts[other].checkPasses(t)
+		h.awaitCleanCheck(t)
+		m.hosts[other].awaitCleanCheck(t)
 	}
 }
 
-func plansRemoval(t *testing.T, m *matrix, node int, _ bool) {
-	plan := m.hosts[node].cli(t, exitFindings, "plan", "-also-receive=")
+func requirePlannedRemoval(t *testing.T, m *matrix, node int, _ bool) {
+	plan := m.hosts[node].runCommand(t, exitFindings, "plan", "-also-receive=")
 	require.Contains(t, plan, "~ vxlan is set up => vxlan is removed")
 }
 
-func lacksVXLAN(t *testing.T, m *matrix, node int, _ bool) {
+func awaitNoVXLAN(t *testing.T, m *matrix, node int, _ bool) {
 	h := m.hosts[node]
-	h.shows(t, "ip link show type vxlan", "vxlan", 0)
-	h.shows(t, "ss -Huln", ":4789", 0)
-	h.unwarned(t)
+	h.awaitOutput(t, "ip link show type vxlan", "vxlan", 0)
+	h.awaitOutput(t, "ss -Huln", ":4789", 0)
+	h.awaitNoFindings(t)
 }
 
-func lacksWireGuard(t *testing.T, m *matrix, node int, _ bool) {
+func awaitNoWireGuard(t *testing.T, m *matrix, node int, _ bool) {
 	h := m.hosts[node]
 	awaitText(t, 5*step, func() string { return h.inventory(t) }, func(now string) bool {
 		return strings.Count(now, "\n") == strings.Count(m.inventories[node], "\n")
 	}, m.inventories[node])
 	awaitNoFile(t, h.keyFile())
-	h.unwarned(t)
+	h.awaitNoFindings(t)
 }
 
 func (h *host) inventory(t *testing.T) string {
@@ -206,7 +207,8 @@ func (j journey) run(t *testing.T) {
 	}
 	for _, s := range j.stages[1:] {
 		for i, node := range order {
-			requireNoLoss(t, m.pods[0], m.pods[1], func() { m.enter(t, node, s, i == 1) })
+			last := i == len(order)-1
+			requireNoLoss(t, m.pods[0], m.pods[1], func() { m.enter(t, node, s, last) })
 			if m.stages[0].check != "" && m.stages[1].check != "" && len(m.servers) == 1 { // flannel's pods get company
 				m.addPods(t, "young")
 			}

@@ -9,6 +9,7 @@ import (
 	"github.com/stretchr/testify/require"
 
 	"github.com/cnikit/cnikit/cni/cnitest"
+	"github.com/cnikit/cnikit/internal/codes"
 	"github.com/cnikit/cnikit/internal/test/fakeapi"
 	"github.com/cnikit/cnikit/internal/test/testenv"
 	"github.com/cnikit/cnikit/overlay/kube"
@@ -35,7 +36,7 @@ func TestPoliciesChooseAddressAndPath(t *testing.T) {
 				c.nodes[i].Addresses = strings.Fields(strings.ReplaceAll(tc.addresses, "N", fmt.Sprint(i+1)))
 			}
 
-			c.up(t, tc.flag).hosts[0].shows(t, tc.command, tc.shows, 1)
+			c.start(t, tc.flag).hosts[0].awaitOutput(t, tc.command, tc.shows, 1)
 			requireMTU(t, tc.mtu, c.pods...)
 		})
 	}
@@ -45,8 +46,8 @@ func TestPoliciesChooseAddressAndPath(t *testing.T) {
 func requireMTU(t *testing.T, mtu int, pods ...*pod) {
 	t.Helper()
 	for _, p := range pods {
-		p.inside().shows(t, "ip link show eth0", fmt.Sprintf("mtu %d ", mtu), 1)
-		p.host.status(t, func(r report) bool { return isSettled(r) && r.MTU == mtu })
+		p.inside().awaitOutput(t, "ip link show eth0", fmt.Sprintf("mtu %d ", mtu), 1)
+		p.host.awaitStatus(t, func(r report) bool { return isSettled(r) && r.MTU == mtu })
 	}
 
 	for i, from := range pods {
@@ -66,15 +67,15 @@ func TestRunningPodsFollowTheMTU(t *testing.T) {
 	c := newCluster(t, 1)
 	h := c.hosts[0]
 	h.sysAdmin = true
-	pods := c.up(t).pods
+	pods := c.start(t).pods
 
 	for _, mtu := range firstOrAll(t, []int{1350, 8950}) {
 		h.do(t, fmt.Sprint("ip link set eth0 mtu ", mtu+50))
-		fileShows(t, h.conflist(), fmt.Sprint(`"mtu": `, mtu), 1)
+		awaitFileText(t, h.conflist(), fmt.Sprint(`"mtu": `, mtu), 1)
 		pods = append(pods, h.runPod(t, fmt.Sprint("new", mtu)))
 		requireMTU(t, mtu, pods...)
 		if pluginOf(t) == "bridge" {
-			h.shows(t, "ip link show cni0", fmt.Sprint("mtu ", mtu), 1)
+			h.awaitOutput(t, "ip link show cni0", fmt.Sprint("mtu ", mtu), 1)
 		}
 		require.NoError(t, pods[0].check(t))
 	}
@@ -82,14 +83,15 @@ func TestRunningPodsFollowTheMTU(t *testing.T) {
 	hidden := h.addPod(t, "hidden")
 	pods[0].inside().do(t, "ip link set eth0 mtu 1290")
 	h.do(t, "ip link set eth0 mtu 1500")
-	h.warned(t, finding("target-failing", "MTU of pods", "1450", "not visible"))
-	pods[0].inside().shows(t, "ip link show eth0", "mtu 1290", 1)
+	invisible := finding{Code: codes.TargetFailing, Subject: "MTU of pods", Text: []string{"1450", "not visible"}}
+	h.awaitOnlyFindings(t, invisible)
+	pods[0].inside().awaitOutput(t, "ip link show eth0", "mtu 1290", 1)
 
 	master := map[string]string{"bridge": "master cni0"}[pluginOf(t)]
 	h.do(t, "ip link add vethother mtu 1480 "+master+" type veth peer name other")
 	require.NoError(t, hidden.del(t))
-	h.unwarned(t)
-	h.shows(t, "ip link show vethother", "mtu 1480", 1)
+	h.awaitNoFindings(t)
+	h.awaitOutput(t, "ip link show vethother", "mtu 1480", 1)
 }
 
 func TestMinimumMTUFallsAndRises(t *testing.T) {
@@ -99,7 +101,7 @@ func TestMinimumMTUFallsAndRises(t *testing.T) {
 	for _, mtu := range []int{1400, 1300, 9000} {
 		small.Tunnel = fmt.Sprint("mtu=", mtu)
 		h.publish(t, nodeA(), small)
-		h.status(t, func(r report) bool { return r.MTU == min(mtu, 1450) })
+		h.awaitStatus(t, func(r report) bool { return r.MTU == min(mtu, 1450) })
 	}
 }
 
@@ -126,7 +128,7 @@ func TestTheTunnelChangesNodeByNode(t *testing.T) {
 					return
 				}
 				h.start(t, flags...)
-				h.status(t, isSettled)
+				h.awaitStatus(t, isSettled)
 				if by == "file" {
 					c.nodes[m.node].Tunnel = m.tunnel
 					c.publish(t)
@@ -136,7 +138,7 @@ func TestTheTunnelChangesNodeByNode(t *testing.T) {
 			c.publish(t)
 			start(move{0, old})
 			start(move{1, old})
-			c.up(t)
+			c.start(t)
 
 			requireNoLoss(t, c.pods[0], c.pods[1], func() {
 				for _, m := range firstOrAll(t, []move{{1, changed}, {1, old}, {0, changed}, {1, changed}, {0, old}, {1, old}}) {
@@ -144,8 +146,8 @@ func TestTheTunnelChangesNodeByNode(t *testing.T) {
 					h.stop(t)
 					require.NoError(t, os.Remove(h.statusFile()))
 					start(m)
-					h.status(t, isSettled)
-					h.shows(t, "ip -d link show type vxlan", "dstport 8472", 1)
+					h.awaitStatus(t, isSettled)
+					h.awaitOutput(t, "ip -d link show type vxlan", "dstport 8472", 1)
 					c.requireMesh(t)
 				}
 			})
@@ -163,10 +165,10 @@ func TestAdvertisingReportsMissingPermissionsAndRestoresAnnotations(t *testing.T
 	api.forbid(func(r fakeapi.Request) bool { return r.Verb == "patch" })
 
 	h.startOn(t, api, "-advertise", "-underlay-interface=eth0")
-	h.warned(t, finding("advertise-failed", "", `patch on "nodes/status"`))
+	h.awaitOnlyFindings(t, finding{Code: codes.AdvertiseFailed, Text: []string{`patch on "nodes/status"`}})
 
 	api.permit()
-	h.unwarned(t)
+	h.awaitNoFindings(t)
 
 	api.put(elsewhere)
 	api.awaitAnnotation(t, "a", kube.TunnelAnnotation, "port=4789,vni=5000,mtu=1450")
@@ -175,28 +177,28 @@ func TestAdvertisingReportsMissingPermissionsAndRestoresAnnotations(t *testing.T
 
 func TestANodeBootsWhileTheAPIServerHangs(t *testing.T) {
 	long(t)
-	c := newCluster(t, 2).up(t)
+	c := newCluster(t, 2).start(t)
 	h := c.hosts[0]
 	h.stop(t)
 	h.do(t, "ip link del cnikit.5000")
 	require.NoError(t, os.Remove(h.statusFile()))
 	api := newAPIServer(t, h, c.nodes...)
-	api.setSilent(true)
+	api.hang()
 
 	h.startOn(t, api, "-cache-max-age=1ms")
-	h.logs(t, "old, more than 1ms", 1)
+	h.awaitLog(t, "old, more than 1ms", 1)
 	h.stop(t)
 
 	h.startOn(t, api)
-	r := h.status(t, isReady)
+	r := h.awaitStatus(t, isReady)
 	require.True(t, r.Stale)
 	require.Contains(t, r.Problems[0].Message, "is stale")
 	c.requireMesh(t)
 
 	requireNoLoss(t, c.pods[0], c.pods[1], func() {
-		api.setSilent(false)
+		api.resume()
 		api.endpoint.Down()
 		api.endpoint.Up()
-		require.Empty(t, h.status(t, isSettled).Problems)
+		require.Empty(t, h.awaitStatus(t, isSettled).Problems)
 	})
 }

@@ -11,6 +11,7 @@ import (
 	"github.com/stretchr/testify/require"
 
 	"github.com/cnikit/cnikit/cni/install"
+	"github.com/cnikit/cnikit/overlay/agent"
 )
 
 func TestUninstallRemovesEverything(t *testing.T) {
@@ -120,30 +121,31 @@ func TestUninstallReportsEveryError(t *testing.T) {
 func TestUninstallRemovesNothingBesideForeignObjects(t *testing.T) {
 	long(t)
 	for name, c := range map[string]struct {
-		there    func(*testing.T, *host)
-		want     string
-		leave    string
-		conflist bool // the conflist stays
+		there         func(*testing.T, *host)
+		want          string
+		leave         string
+		conflistStays bool
 	}{
 		"a bridge of another plugin": {
-			func(t *testing.T, h *host) { h.do(t, "ip link add cni0 type bridge") },
-			"the bridge cni0 was made by something else; -bridge= leaves it alone, and ip link delete cni0 removes it\n",
-			"-bridge=", false,
+			there: func(t *testing.T, h *host) { h.do(t, "ip link add cni0 type bridge") },
+			want:  "the bridge cni0 was made by something else; -bridge= leaves it alone, and ip link delete cni0 removes it\n",
+			leave: "-bridge=",
 		},
 		"no bridge": {
-			func(t *testing.T, h *host) { h.do(t, "ip link add cni0 type veth peer name other") },
-			"cni0 is a veth, not a bridge; -bridge= leaves it alone\n", "-bridge=", false,
+			there: func(t *testing.T, h *host) { h.do(t, "ip link add cni0 type veth peer name other") },
+			want:  "cni0 is a veth, not a bridge; -bridge= leaves it alone\n",
+			leave: "-bridge=",
 		},
 		"another network's conflist": {
-			func(t *testing.T, h *host) { h.putConflist(t, `{"name":"theirs","plugins":[{"type":"p"}]}`) },
-			`10-cnikit.conflist: is the conflist of network "theirs", not of "cnikit"; -conflist= leaves it alone, and -network names another network` + "\n",
-			"-conflist=", true,
+			there: func(t *testing.T, h *host) { h.putConflist(t, `{"name":"theirs","plugins":[{"type":"p"}]}`) },
+			want:  `10-cnikit.conflist: is the conflist of network "theirs", not of "cnikit"; -conflist= leaves it alone, and -network names another network` + "\n",
+			leave: "-conflist=", conflistStays: true,
 		},
 		"something else": {
-			func(t *testing.T, h *host) { h.putConflist(t, "mine") },
-			"10-cnikit.conflist: is not a conflist: parse network configuration: decode JSON: " +
+			there: func(t *testing.T, h *host) { h.putConflist(t, "mine") },
+			want: "10-cnikit.conflist: is not a conflist: parse network configuration: decode JSON: " +
 				"line 1, column 1: invalid character 'm'",
-			"-conflist=", true,
+			leave: "-conflist=", conflistStays: true,
 		},
 	} {
 		t.Run(name, func(t *testing.T) {
@@ -163,7 +165,7 @@ func TestUninstallRemovesNothingBesideForeignObjects(t *testing.T) {
 
 			h.uninstall(t, exitOK, c.leave)
 			assert.NotContains(t, h.state(t).String(), "vxlan")
-			assert.Equal(t, c.conflist, exists(h.conflist()))
+			assert.Equal(t, c.conflistStays, exists(h.conflist()))
 		})
 	}
 }
@@ -182,7 +184,7 @@ func TestUninstallFromTheDirectoryOfThePlugins(t *testing.T) {
 	assert.FileExists(t, h.path("bin", "cnikit-agent"))
 }
 
-func (h *host) aside() string { return h.conflist() + ".aside" }
+func (h *host) asideFile() string { return h.conflist() + ".aside" }
 
 // A runtime that has read the conflist may attach a pod after its removal, and cannot delete the
 // pod without the conflist.
@@ -205,11 +207,11 @@ func TestUninstallGivesWayToAPodThatIsBeingAttached(t *testing.T) {
 		done <- h.uninstall(t, exitFailed)
 	}()
 	awaitNoFile(t, h.conflist())
-	time.Sleep(2 * time.Second) // another process holds the lock for longer than uninstall waits for late pods
+	time.Sleep(agent.LateADD) // another process holds the lock for longer than uninstall waits for late pods
 	unlock()
 	require.NoError(t, <-added)
 	assert.Regexp(t, `^cnikit-agent: nothing is removed: pods came meanwhile, so the conflist stays: 1 interfaces of pods of network "cnikit" are attached, such as \w+; delete the pods and try again\n$`, <-done)
-	assert.NoFileExists(t, h.aside())
+	assert.NoFileExists(t, h.asideFile())
 	assert.FileExists(t, h.statusFile())
 	for _, line := range before {
 		assert.Contains(t, h.state(t), line)
@@ -219,7 +221,7 @@ func TestUninstallGivesWayToAPodThatIsBeingAttached(t *testing.T) {
 
 	h.uninstall(t, exitOK)
 	assert.NoFileExists(t, h.conflist())
-	assert.NoFileExists(t, h.aside())
+	assert.NoFileExists(t, h.asideFile())
 }
 
 // If an uninstall is killed, the pods get their conflist back.
@@ -232,24 +234,24 @@ func TestTheConflistThatAKilledUninstallHasSetAside(t *testing.T) {
 	h.stop(t)
 
 	content := readText(t, h.conflist())
-	require.NoError(t, os.Rename(h.conflist(), h.aside()))
+	require.NoError(t, os.Rename(h.conflist(), h.asideFile()))
 	out := h.uninstall(t, exitFailed)
 	assert.Contains(t, out, "delete the pods")
 	back := readText(t, h.conflist())
 	assert.Equal(t, content, back)
-	assert.NoFileExists(t, h.aside())
+	assert.NoFileExists(t, h.asideFile())
 
-	require.NoError(t, os.Rename(h.conflist(), h.aside()))
+	require.NoError(t, os.Rename(h.conflist(), h.asideFile()))
 	h.start(t, flags...)
 	awaitFile(t, h.conflist()) // an agent that starts writes its own
-	awaitNoFile(t, h.aside())
+	awaitNoFile(t, h.asideFile())
 	h.stop(t)
 	require.NoError(t, p.del(t))
 
-	require.NoError(t, os.WriteFile(h.aside(), []byte("older"), 0o600))
+	require.NoError(t, os.WriteFile(h.asideFile(), []byte("older"), 0o600))
 	h.uninstall(t, exitOK)
 	assert.NoFileExists(t, h.conflist())
-	assert.NoFileExists(t, h.aside())
+	assert.NoFileExists(t, h.asideFile())
 }
 
 func TestUninstallThatIsEndedWhileItWaitsPutsTheConflistBack(t *testing.T) {
@@ -260,15 +262,15 @@ func TestUninstallThatIsEndedWhileItWaitsPutsTheConflistBack(t *testing.T) {
 
 	unlock := h.lock(t) // the wait cannot end before the signal
 	defer unlock()
-	cmd := h.command(t, "uninstall", "-cache-file=", "-conf-dir", h.path("net.d"),
+	cmd := h.prepare(t, "uninstall", "-cache-file=", "-conf-dir", h.path("net.d"),
 		"-status-file", h.statusFile(), "-bin-dir=")
 	require.NoError(t, cmd.Start())
-	awaitFile(t, h.aside())
+	awaitFile(t, h.asideFile())
 
 	require.NoError(t, cmd.Process.Signal(os.Interrupt))
 	require.Error(t, cmd.Wait())
 	assert.Regexp(t, "nothing is removed: .*context canceled", h.log())
 	assert.FileExists(t, h.conflist())
-	assert.NoFileExists(t, h.aside())
+	assert.NoFileExists(t, h.asideFile())
 	assert.FileExists(t, h.statusFile())
 }

@@ -16,6 +16,7 @@ import (
 
 	"github.com/cnikit/cnikit/cni/cnitest"
 	"github.com/cnikit/cnikit/cni/install"
+	"github.com/cnikit/cnikit/internal/codes"
 	"github.com/cnikit/cnikit/internal/test/testenv"
 )
 
@@ -37,9 +38,9 @@ func nextRelease(t *testing.T) release {
 	return thisRelease(t).with(t, "cnikit-bridge", func(b []byte) []byte { return append(b, 0) })
 }
 
-// released builds a commit, which the clone must have, with programs of examples/bridge-vxlan that it had. Its
+// buildRelease builds a commit, which the clone must have, with programs of examples/bridge-vxlan that it had. Its
 // dependencies take minutes.
-func released(t *testing.T, commit string, folders ...string) release {
+func buildRelease(t *testing.T, commit string, folders ...string) release {
 	dir := testenv.Released(t, commit, "for p in "+strings.Join(folders, " ")+`
 		do go build -ldflags=-w -o "$BIN/cnikit-${p#cnikit-}" ./examples/bridge-vxlan/$p; done`)
 	return release{filepath.Join(dir, "cnikit-agent"), dir}
@@ -51,7 +52,7 @@ func (h *host) takeOver(t *testing.T, r release, last string) {
 		h.stop(t)
 	}
 	logged := len(h.log())
-	agent := h.command(t, slices.Concat([]string{"run"}, h.flags,
+	agent := h.prepare(t, slices.Concat([]string{"run"}, h.flags,
 		[]string{"-topology", h.path("topology.json"), "-bin-dir", h.path("bin"), "-executables", r.plugins})...)
 	if r.agent == agentProgram(t) { // the released agents log convergence by default
 		agent.Args = append(agent.Args, "-log-level=debug")
@@ -59,36 +60,36 @@ func (h *host) takeOver(t *testing.T, r release, last string) {
 	agent.Path = r.agent
 	h.launch(t, agent)
 	line := "target=" + last + " converged=true" // repeated after an interrupted dump
-	h.logsAfter(t, logged, line)
+	h.awaitLogAfter(t, logged, line)
 }
 
-// stamps returns inode and time of files, which show any write.
-func (h *host) stamps(t *testing.T, paths ...string) string {
+// readStamps returns inode and time of files, which show any write.
+func (h *host) readStamps(t *testing.T, paths ...string) string {
 	return h.do(t, "stat -c %n,%i,%y "+strings.Join(paths, " "))
 }
 
-// installedPair returns two nodes, of which the first one installs the plugins of a release.
-func installedPair(t *testing.T, r release) (*cluster, *host) {
+// newInstalledPair returns two nodes, of which the first one installs the plugins of a release.
+func newInstalledPair(t *testing.T, r release) (*cluster, *host) {
 	c := newCluster(t, 2)
 	h := c.hosts[0]
 	require.NoError(t, os.Remove(h.path("bin")))
 	c.publish(t)
 	h.takeOver(t, r, "conflist")
-	return c.up(t), h
+	return c.start(t), h
 }
 
 func TestAnUpgradeWritesOnlyTheChangedPlugin(t *testing.T) {
 	long(t)
-	c, h := installedPair(t, thisRelease(t))
+	c, h := newInstalledPair(t, thisRelease(t))
 	plugin, others := h.path("bin", "cnikit-bridge"), []string{h.conflist(), h.path("bin", "cnikit-ipam")}
-	before, installed := h.stamps(t, others...), h.stamps(t, plugin)
+	before, installed := h.readStamps(t, others...), h.readStamps(t, plugin)
 	monitor, err := h.ns.Monitor()
 	require.NoError(t, err)
 	defer monitor.Close()
 
 	requireNoLoss(t, c.pods[0], c.pods[1], func() {
 		h.takeOver(t, nextRelease(t), "conflist")
-		h.status(t, isSettled)
+		h.awaitStatus(t, isSettled)
 	})
 
 	changes, err := monitor.Changes()
@@ -98,8 +99,8 @@ func TestAnUpgradeWritesOnlyTheChangedPlugin(t *testing.T) {
 	require.Empty(t, slices.DeleteFunc(changes, func(c cnitest.Change) bool {
 		return c.Port == 0 && late.MatchString(c.What)
 	}))
-	require.Equal(t, before, h.stamps(t, others...))
-	require.NotEqual(t, installed, h.stamps(t, plugin))
+	require.Equal(t, before, h.readStamps(t, others...))
+	require.NotEqual(t, installed, h.readStamps(t, plugin))
 	require.NotContains(t, h.log(), "not ready")
 }
 
@@ -107,18 +108,18 @@ func TestAnUpgradeWritesOnlyTheChangedPlugin(t *testing.T) {
 func TestReleasesTakeOverFromEachOther(t *testing.T) {
 	long(t)
 	t.Run("e52adee288", func(t *testing.T) {
-		other := released(t, "e52adee288", "agent", "bridge", "ipam")
-		c, h := installedPair(t, other)
+		other := buildRelease(t, "e52adee288", "agent", "bridge", "ipam")
+		c, h := newInstalledPair(t, other)
 		c.alternate(t, other, func(i int) *pod { return h.runPod(t, fmt.Sprint("pod", i)) }, func(*pod) {})
 	})
 	t.Run("515930f15a", func(t *testing.T) {
-		other := released(t, "515930f15a", "cnikit-agent", "cnikit-bridge", "cnikit-ipam", "cnikit-portmap")
+		other := buildRelease(t, "515930f15a", "cnikit-agent", "cnikit-bridge", "cnikit-ipam", "cnikit-portmap")
 		t.Run("rules", func(t *testing.T) { testTakeOverWithRules(t, other) })
 		t.Run("NAT", func(t *testing.T) { testReachesNAT(t, other) })
 		t.Run("policies", func(t *testing.T) { testTakeOverOfPolicies(t, other) })
 	})
 	t.Run("4992cb1f42", func(t *testing.T) {
-		other := released(t, "4992cb1f42", "cnikit-agent", "cnikit-bridge", "cnikit-ipam", "cnikit-portmap")
+		other := buildRelease(t, "4992cb1f42", "cnikit-agent", "cnikit-bridge", "cnikit-ipam", "cnikit-portmap")
 		t.Run("rules", func(t *testing.T) { testTakeOverWithRules(t, other) })
 		t.Run("counters", func(t *testing.T) { testTakeOverOfCounters(t, other) })
 		t.Run("hooks", func(t *testing.T) { testTakeOverOfHooks(t, other) })
@@ -150,10 +151,10 @@ func (c *cluster) alternate(t *testing.T, other release, add func(i int) *pod, w
 
 // testTakeOverWithRules is for releases with host ports and masquerading, whose nftables tables the next one inherits.
 func testTakeOverWithRules(t *testing.T, other release) {
-	c, h := installedPair(t, other)
+	c, h := newInstalledPair(t, other)
 	outside := joinHost(t, c.underlay, "outside", "192.0.2.9/24") // without routes to pods
 	outside.do(t, "ip addr add 2001:db8::9/64 dev eth0 nodad")
-	lasting := h.podAtPort(t, 8080)
+	lasting := h.runPodAtPort(t, 8080)
 	works := func(p *pod) {
 		for _, p := range []*pod{p, lasting} {
 			for _, node := range c.nodes[0].Addresses {
@@ -167,7 +168,7 @@ func testTakeOverWithRules(t *testing.T, other release) {
 
 	var passing []*pod
 	c.alternate(t, other, func(i int) *pod {
-		passing = append(passing, h.podAtPort(t, 8081+i))
+		passing = append(passing, h.runPodAtPort(t, 8081+i))
 		works(passing[i])
 		return passing[i]
 	}, works)
@@ -176,7 +177,7 @@ func testTakeOverWithRules(t *testing.T, other release) {
 	for _, p := range append(passing, lasting) {
 		// A DEL with the cached conflist of 515930f15a lacks rulesDir, so it leaves the agent's record. The agent may
 		// then restore the rules, until it sees the pod's link go.
-		h.shows(t, "nft list ruleset", p.name, 0)
+		h.awaitOutput(t, "nft list ruleset", p.name, 0)
 		for _, node := range c.nodes[0].Addresses {
 			require.ErrorIs(t, outside.connectToPortOf(p, node), syscall.ECONNREFUSED, p.name)
 		}
@@ -197,30 +198,30 @@ func TestABrokenReleaseLeavesThePreviousPlugins(t *testing.T) {
 	long(t)
 	h := newHost(t, nodeA())
 	h.takeOver(t, thisRelease(t), "conflist")
-	h.status(t, isSettled)
+	h.awaitStatus(t, isSettled)
 	files := []string{h.conflist(), h.path("bin", "cnikit-bridge"), h.path("bin", "cnikit-ipam")}
-	before := h.stamps(t, files...)
+	before := h.readStamps(t, files...)
 
 	h.takeOver(t, nextRelease(t).with(t, "cnikit-ipam", func(b []byte) []byte { return b[:20] }), "status")
-	h.awaitWarning(t, finding("target-failing", "executables", "cnikit-ipam", "VERSION"), true)
-	require.Equal(t, before, h.stamps(t, files...))
+	h.awaitFinding(t, finding{Code: codes.TargetFailing, Subject: "executables", Text: []string{"cnikit-ipam", "VERSION"}})
+	require.Equal(t, before, h.readStamps(t, files...))
 	h.addPod(t, "new")
 }
 
 func TestASecondAgentNamesThePodOfTheFirst(t *testing.T) {
 	long(t)
 	h := newHost(t, nodeA())
-	first := h.command(t, append([]string{"run"}, h.fileFlags()...)...)
+	first := h.prepare(t, append([]string{"run"}, h.fileFlags()...)...)
 	first.Env = []string{"POD_NAME=cnikit-x7k2p"}
 	defer h.node.Launch(t, first).Stop(t)
-	h.status(t, isReady)
+	h.awaitStatus(t, isReady)
 
 	h.start(t)
-	h.logs(t, `agent="pod cnikit-x7k2p, since 2`, 1)
+	h.awaitLog(t, `agent="pod cnikit-x7k2p, since 2`, 1)
 }
 
-// podAtPort attaches a pod with a process, and with a server behind a port of the host.
-func (h *host) podAtPort(t *testing.T, port int) *pod {
+// runPodAtPort attaches a pod with a process, and with a server behind a port of the host.
+func (h *host) runPodAtPort(t *testing.T, port int) *pod {
 	p := h.newPod(t, fmt.Sprint("pod-at-", port))
 	p.mapPort(port, 80)
 	p.run(t)

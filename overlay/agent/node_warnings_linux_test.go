@@ -15,6 +15,7 @@ import (
 
 	"github.com/cnikit/cnikit/cni/cnitest"
 	"github.com/cnikit/cnikit/cni/install"
+	"github.com/cnikit/cnikit/internal/codes"
 	"github.com/cnikit/cnikit/overlay"
 )
 
@@ -39,20 +40,20 @@ func TestStrictReversePathFiltersAreReported(t *testing.T) {
 	}
 
 	for _, h := range []*host{a, b} {
-		h.status(t, isReady)
-		h.unwarned(t)
+		h.awaitStatus(t, isReady)
+		h.awaitNoFindings(t)
 	}
 	p := a.addPod(t, "pod")
 	other := netip.MustParseAddr("192.0.2.2")
 	p.reach(t, other)
 
-	strict := finding("strict-rp-filter", "eth0", "net.ipv4.conf.eth0.rp_filter=2")
+	strict := finding{Code: codes.StrictRPFilter, Subject: "eth0", Text: []string{"net.ipv4.conf.eth0.rp_filter=2"}}
 	b.setRPFilter(t, "eth0", "1")
-	atB := b.warned(t, strict).Warnings[0]
+	atB := b.awaitOnlyFindings(t, strict).Warnings[0]
 	p.requireCutOff(t, other, "the filter is strict")
 
 	b.setRPFilter(t, "eth0", "2")
-	b.unwarned(t)
+	b.awaitNoFindings(t)
 	p.reach(t, other)
 
 	a.setRPFilter(t, "cnikit.5000", "1") // the agent repairs it
@@ -60,10 +61,10 @@ func TestStrictReversePathFiltersAreReported(t *testing.T) {
 
 	b.setRPFilter(t, "all", "1") // the default of some distributions
 	b.setRPFilter(t, "eth0", "0")
-	b.warned(t, strict)
+	b.awaitOnlyFindings(t, strict)
 	p.requireCutOff(t, other, "the filter is strict")
 	b.setRPFilter(t, "eth0", "2")
-	b.unwarned(t)
+	b.awaitNoFindings(t)
 	p.reach(t, other) // the greater value counts
 	p.reach(t, netip.MustParseAddr("10.244.2.0"))
 
@@ -85,7 +86,7 @@ func TestPodsReachTheWorld(t *testing.T) {
 		h.setRPFilter(t, "all", "1")
 		h.publish(t, nodeA(), nodeB())
 		h.startReady(t, flags...)
-		h.unwarned(t)
+		h.awaitNoFindings(t)
 	}
 
 	p := a.addPod(t, "pod")
@@ -97,7 +98,7 @@ func TestPodsReachTheWorld(t *testing.T) {
 	p.reach(t, outside)
 
 	a.start(t, append(flags, "-masquerade=false")...)
-	a.warned(t, finding("strict-rp-filter", "eth0"))
+	a.awaitOnlyFindings(t, finding{Code: codes.StrictRPFilter, Subject: "eth0"})
 	require.Eventually(t, func() bool {
 		_, err := p.ns.Ping(t.Context(), cnitest.Ping{To: outside, Timeout: time.Second})
 		return errors.Is(err, cnitest.ErrNoReply)
@@ -113,11 +114,11 @@ func TestReversePathFiltersOfIPv6PodsDoNotMatter(t *testing.T) {
 
 	h.publish(t, n)
 	h.start(t, "-masquerade=false")
-	h.warned(t, finding("strict-rp-filter", "eth0"))
+	h.awaitOnlyFindings(t, finding{Code: codes.StrictRPFilter, Subject: "eth0"})
 
 	n.PodCIDRs = n.PodCIDRs[1:]
 	h.publish(t, n)
-	h.unwarned(t)
+	h.awaitNoFindings(t)
 }
 
 // A runtime takes the first file by name, and pods get its network.
@@ -134,18 +135,19 @@ func TestAFileThatComesBeforeTheConflistIsReported(t *testing.T) {
 	put("00-other.conflist.bak")
 	put("20-other.conflist")
 	h.startReady(t, "-resync", "50ms")
-	h.unwarned(t)
+	h.awaitNoFindings(t)
 
 	for _, name := range []string{"05-other.conf", "10-cni.json", ".hidden.conflist"} {
 		path := put(name)
-		h.warned(t, finding("conflist-precedence", path))
+		h.awaitOnlyFindings(t, finding{Code: codes.ConflistPrecedence, Subject: path})
 		require.NoError(t, os.Remove(path))
-		h.unwarned(t)
+		h.awaitNoFindings(t)
 	}
 
 	put("05-other.conflist")
 	put("06-other.conflist")
-	h.warned(t, finding("conflist-precedence", h.path("net.d", "05-other.conflist"))) // the first file counts
+	first := finding{Code: codes.ConflistPrecedence, Subject: h.path("net.d", "05-other.conflist")}
+	h.awaitOnlyFindings(t, first) // the first file counts
 }
 
 func TestPluginsThatATemplateNeedsAreReportedWhenTheyAreNotThere(t *testing.T) {
@@ -158,14 +160,16 @@ func TestPluginsThatATemplateNeedsAreReportedWhenTheyAreNotThere(t *testing.T) {
 
 	h.start(t, h.pluginFlags(t,
 		"-conflist-template", h.path("template"), "-resync", "50ms")...)
-	missing := func(names string) cause { return finding("plugin-missing", h.conflist(), " needs "+names+", not in ") }
-	h.warned(t, missing("bridge, host-local"))
+	missing := func(names string) finding {
+		return finding{Code: codes.PluginMissing, Subject: h.conflist(), Text: []string{" needs " + names + ", not in "}}
+	}
+	h.awaitOnlyFindings(t, missing("bridge, host-local"))
 
 	require.NoError(t, os.Chmod(h.path("bin", "bridge"), 0o755))
-	warning := h.warned(t, missing("host-local")).Warnings[0]
+	warning := h.awaitOnlyFindings(t, missing("host-local")).Warnings[0]
 
 	h.putPlugin(t, "host-local", allVersions)
-	h.unwarned(t)
+	h.awaitNoFindings(t)
 	assert.Contains(t, h.log(), warning)
 }
 
@@ -185,7 +189,7 @@ func TestAFirewallThatDropsPacketsOfPodsIsReported(t *testing.T) {
 		"iptables-nft":    "FORWARD in the nftables table ip filter",
 	} {
 		a.do(t, tool+" -P FORWARD DROP")
-		a.warned(t, finding("firewall-drops-pods", "", by))
+		a.awaitOnlyFindings(t, finding{Code: codes.FirewallDropsPods, Text: []string{by}})
 		p.requireCutOff(t, q.ips[0], "the policy is to drop")
 
 		for _, rule := range []string{
@@ -193,7 +197,7 @@ func TestAFirewallThatDropsPacketsOfPodsIsReported(t *testing.T) {
 		} {
 			a.do(t, tool+" "+rule) // the last one changes the warning
 		}
-		a.unwarned(t)
+		a.awaitNoFindings(t)
 		p.reach(t, q.ips[0])
 	}
 
@@ -209,14 +213,14 @@ func TestAFullRangeIsReported(t *testing.T) {
 		Name: "a", UID: "uid-a", Addresses: []string{"192.0.2.1"}, PodCIDRs: []string{"10.244.1.0/30"},
 	})
 	h.startReady(t, h.pluginFlags(t, "-resync", "50ms")...)
-	h.unwarned(t)
+	h.awaitNoFindings(t)
 
 	p := h.addPod(t, "pod")
-	require.Empty(t, h.warned(t, finding("ip-range-full", "")).Blockers)
+	require.Empty(t, h.awaitOnlyFindings(t, finding{Code: codes.IPRangeFull}).Blockers)
 	require.NoError(t, h.runtimeStatus(t))
 
 	require.NoError(t, p.del(t))
-	h.unwarned(t)
+	h.awaitNoFindings(t)
 }
 
 // Outdated plugins, for example after an update on a full disk, still attach pods.
@@ -235,14 +239,14 @@ func TestAFailedUpdateLeavesTheNodeReady(t *testing.T) {
 	require.NoError(t, install.WriteFile(own, install.File{Content: append(content, 0), Mode: 0o755}))
 
 	h.start(t, flags...)
-	outdated := finding("target-failing", "executables")
-	h.warned(t, outdated)
-	h.status(t, func(r report) bool { return len(r.Blockers) == 1 && outdated.in(findingsAt(r.Findings, "blocker")) })
+	outdated := finding{Code: codes.TargetFailing, Subject: "executables"}
+	h.awaitOnlyFindings(t, outdated)
+	h.awaitStatus(t, func(r report) bool { return len(r.Blockers) == 1 && outdated.in(findingsAt(r.Findings, "blocker")) })
 	h.addPod(t, "pod")
 	assert.NotContains(t, h.log(), "not ready")
 
 	require.NoError(t, os.Remove(own)) // without it the node cannot attach pods until the agent installs a new one
-	h.status(t, func(r report) bool { return r.Ready && len(r.Warnings) == 0 })
+	h.awaitStatus(t, func(r report) bool { return r.Ready && len(r.Warnings) == 0 })
 }
 
 // In a container without privileges /proc/sys is read-only. The agent accepts correct settings and
@@ -263,14 +267,15 @@ func TestAgentWorksWithReadOnlySettings(t *testing.T) {
 		}))
 
 		h.start(t, "-resync", "100ms")
-		r := h.status(t, func(r report) bool { return r.Ready && (len(r.Warnings) > 0) == (forwards == "0") })
+		r := h.awaitStatus(t, func(r report) bool { return r.Ready && (len(r.Warnings) > 0) == (forwards == "0") })
 		assert.FileExists(t, h.conflist())
 		if forwards == "0" {
-			requireFinding(t, r.warnings(), finding("target-failing", "", "ip_forward"))
+			requireFinding(t, r.warnings(), finding{Code: codes.TargetFailing, Text: []string{"ip_forward"}})
 			h.awaitSocket(t)
-			h.check(t, exitFindings).has(t, "fail", "sysctls", finding("sysctl-read-only", "net/ipv4/ip_forward", "read-only"))
+			readOnly := finding{Code: codes.SysctlReadOnly, Subject: "net/ipv4/ip_forward", Text: []string{"read-only"}}
+			h.check(t, exitFindings).require(t, "fail", "sysctls", readOnly)
 		}
-		h.routes(t, []string{"10.244.2.0/24"}, nil)
+		h.awaitRoutes(t, routes{present: []string{"10.244.2.0/24"}})
 
 		h.stop(t)
 		require.NoError(t, h.ns.Do(func() error { return unix.Unmount("/proc/sys", unix.MNT_DETACH) }))

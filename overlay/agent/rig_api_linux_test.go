@@ -9,6 +9,7 @@ import (
 	metav1 "k8s.io/apimachinery/pkg/apis/meta/v1"
 	"k8s.io/apimachinery/pkg/types"
 
+	"github.com/cnikit/cnikit/internal/codes"
 	"github.com/cnikit/cnikit/internal/test/fakeapi"
 	"github.com/cnikit/cnikit/internal/test/rig"
 	"github.com/cnikit/cnikit/overlay"
@@ -104,8 +105,11 @@ func (s *apiServer) forbidPolicies() {
 
 func (s *apiServer) permit() { s.Intercept(nil) }
 
-func (s *apiServer) setSilent(silent bool) { s.Behave(fakeapi.Behavior{Hangs: silent}) }
+// hang leaves requests unanswered, until resume.
+func (s *apiServer) hang() { s.Behave(fakeapi.Behavior{Hangs: true}) }
+
+func (s *apiServer) resume() { s.Behave(fakeapi.Behavior{}) }
 
 func policiesHold(r report) bool { return r.Ready && r.Targets["policy rules"].Converged }
 
-func apiServerDown() cause { return finding("api-unreachable", "nodes") }
+func apiServerDown() finding { return finding{Code: codes.APIUnreachable, Subject: "nodes"} }

@@ -32,37 +32,42 @@ func contentOf(path string) func() string {
 	}
 }
 
-// shows waits until the output of a command contains a text a number of times.
-func (h *host) shows(t testing.TB, command, text string, times int) {
+// awaitOutput waits until the output of a command contains a text a number of times.
+func (h *host) awaitOutput(t testing.TB, command, text string, times int) {
 	t.Helper()
 	output := func() string { return h.do(t, command) }
 	awaitText(t, 5*step, output, func(s string) bool { return strings.Count(s, text) == times }, command, text, times)
 }
 
-// fileShows is like shows, for a file that is not empty.
-func fileShows(t testing.TB, path, text string, times int) {
+// awaitFileText is like awaitOutput, for a file that is not empty.
+func awaitFileText(t testing.TB, path, text string, times int) {
 	t.Helper()
 	awaitText(t, step, contentOf(path), func(s string) bool { return s != "" && strings.Count(s, text) == times },
 		text, times)
 }
 
-// logs is like shows, for the log.
-func (h *host) logs(t testing.TB, text string, times int) {
+// awaitLog is like awaitOutput, for the log.
+func (h *host) awaitLog(t testing.TB, text string, times int) {
 	t.Helper()
-	fileShows(t, h.node.LogFile, text, times)
+	awaitFileText(t, h.node.LogFile, text, times)
 }
 
-// logsAfter waits until the log has a text after an offset.
-func (h *host) logsAfter(t testing.TB, offset int, text string) {
+// awaitLogAfter waits until the log has a text after an offset.
+func (h *host) awaitLogAfter(t testing.TB, offset int, text string) {
 	t.Helper()
 	awaitText(t, step/2, h.log, func(s string) bool { return strings.Contains(s[offset:], text) }, text)
 }
 
-// awaitConflist waits until the conflist contains a text, or lacks it.
-func (h *host) awaitConflist(t testing.TB, text string, want bool) {
+// awaitConflistWith waits until the conflist contains a text.
+func (h *host) awaitConflistWith(t testing.TB, text string) {
 	t.Helper()
-	wanted := func(s string) bool { return s != "" && strings.Contains(s, text) == want }
-	awaitText(t, step, contentOf(h.conflist()), wanted, text, want)
+	awaitText(t, step, contentOf(h.conflist()), func(s string) bool { return strings.Contains(s, text) }, text)
+}
+
+// awaitConflistWithout waits until there is a conflist that lacks a text.
+func (h *host) awaitConflistWithout(t testing.TB, text string) {
+	t.Helper()
+	awaitFileText(t, h.conflist(), text, 0)
 }
 
 func awaitFile(t testing.TB, path string) {
@@ -75,9 +80,11 @@ func awaitNoFile(t testing.TB, path string) {
 	require.Eventually(t, func() bool { return !exists(path) }, patience, step/2, path)
 }
 
-// routes waits until the host has the routes of some Pod CIDRs and lacks the routes of other Pod
-// CIDRs.
-func (h *host) routes(t testing.TB, present, absent []string) {
+// routes lists the Pod CIDRs to which a host must and must not have a route.
+type routes struct{ present, absent []string }
+
+// awaitRoutes waits until the host's routes match.
+func (h *host) awaitRoutes(t testing.TB, want routes) {
 	t.Helper()
 	var state cnitest.State
 	has := func(cidr string) bool {
@@ -85,15 +92,18 @@ func (h *host) routes(t testing.TB, present, absent []string) {
 			return strings.HasPrefix(line, "route ") && strings.Contains(line, " "+cidr+" via ")
 		})
 	}
+	lacks := func(cidr string) bool { return !has(cidr) }
+
 	require.Eventually(t, func() (ok bool) {
 		var err error
 		state, err = h.ns.State()
 		require.NoError(t, err)
-		return !slices.ContainsFunc(present, func(c string) bool { return !has(c) }) && !slices.ContainsFunc(absent, has)
-	}, patience, 10*time.Millisecond, "present %v, absent %v in\n%s", present, absent, &state)
+		return !slices.ContainsFunc(want.present, lacks) && !slices.ContainsFunc(want.absent, has)
+	}, patience, step, "want %+v in\n%s", want, &state)
 }
 
+// awaitPlugins waits until the node is ready and STATUS succeeds, so that pods can be added.
 func (h *host) awaitPlugins(t testing.TB) {
-	h.status(t, isReady)
+	h.awaitStatus(t, isReady)
 	require.Eventually(t, func() bool { return h.runtimeStatus(t) == nil }, patience, step)
 }

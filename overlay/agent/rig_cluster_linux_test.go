@@ -20,13 +20,13 @@ type cluster struct {
 	underlay *cnitest.Underlay
 	hosts    []*host
 	nodes    []overlay.Node
-	pods     []*pod // one on each host, after up
+	pods     []*pod // one on each host, after start
 }
 
 func newCluster(t *testing.T, size int) *cluster {
 	c := &cluster{underlay: newUnderlay(t, 1500)}
 	for i := 1; i <= size; i++ {
-		n := member(string(rune('a'+i-1)), fmt.Sprint("192.0.2.", i), fmt.Sprintf("10.244.%d.0/24", i),
+		n := newNode(string(rune('a'+i-1)), fmt.Sprint("192.0.2.", i), fmt.Sprintf("10.244.%d.0/24", i),
 			fmt.Sprintf("fd00:%d::/64", i))
 		n.Addresses = append(n.Addresses, fmt.Sprint("2001:db8::", i))
 		linkLocal := fmt.Sprintf("fe80::%d/64", i) // the source of solicitations for forwarded packets
@@ -43,8 +43,8 @@ func (c *cluster) publish(t *testing.T) {
 	}
 }
 
-// up starts the missing agents on files, and attaches pods.
-func (c *cluster) up(t *testing.T, flags ...string) *cluster {
+// start runs an agent on each host that has none, adds a pod to each, and waits until the pods reach each other.
+func (c *cluster) start(t *testing.T, flags ...string) *cluster {
 	c.publish(t)
 	for _, h := range c.hosts {
 		if h.agent == nil {
@@ -52,7 +52,7 @@ func (c *cluster) up(t *testing.T, flags ...string) *cluster {
 		}
 	}
 	for _, h := range c.hosts {
-		h.status(t, isSettled)
+		h.awaitStatus(t, isSettled)
 		c.pods = append(c.pods, h.runPod(t, "first"))
 	}
 	c.requireMesh(t)

@@ -17,31 +17,31 @@ import (
 	"github.com/cnikit/cnikit/cni/cnitest"
 )
 
-// output runs a program on the host, and returns its output and exit code.
-func (h *host) output(t testing.TB, program string, args ...string) (string, int) {
+// capture runs a program on the host, and returns its output and exit code.
+func (h *host) capture(t testing.TB, program string, args ...string) (string, int) {
 	cmd := h.ns.Command(t.Context(), program, args...)
 	out, _ := cmd.CombinedOutput() // the exit code is -1 if it has not started
 	return string(out), cmd.ProcessState.ExitCode()
 }
 
-// exits runs cnikit-agent, requires an exit code, and returns the output.
-func (h *host) exits(t testing.TB, want int, args ...string) string {
+// runProgram runs cnikit-agent, requires an exit code, and returns the output.
+func (h *host) runProgram(t testing.TB, want int, args ...string) string {
 	t.Helper()
-	command := h.confined(t, args)
-	out, code := h.output(t, command[0], command[1:]...)
+	command := h.confine(t, args)
+	out, code := h.capture(t, command[0], command[1:]...)
 	require.Equal(t, want, code, out)
 	return out
 }
 
-// cli is like exits, for a command that takes the host's status file.
-func (h *host) cli(t testing.TB, code int, name string, flags ...string) string {
+// runCommand is like runProgram, for a command that takes the host's status file.
+func (h *host) runCommand(t testing.TB, code int, name string, flags ...string) string {
 	t.Helper()
-	return h.exits(t, code, append([]string{name, "-status-file", h.statusFile()}, flags...)...)
+	return h.runProgram(t, code, append([]string{name, "-status-file", h.statusFile()}, flags...)...)
 }
 
 func (h *host) install(t testing.TB, code int, flags ...string) string {
 	t.Helper()
-	return h.exits(t, code, append([]string{"install", "-bin-dir", h.path("bin")}, flags...)...)
+	return h.runProgram(t, code, append([]string{"install", "-bin-dir", h.path("bin")}, flags...)...)
 }
 
 func (h *host) installConflist(t testing.TB, flags ...string) {
@@ -52,7 +52,7 @@ func (h *host) installConflist(t testing.TB, flags ...string) {
 func (h *host) uninstall(t testing.TB, code int, flags ...string) string {
 	t.Helper()
 	dirs := []string{"-conf-dir", h.path("net.d"), "-bin-dir", h.path("bin"), "-data-dir", h.path("leases")}
-	return h.cli(t, code, "uninstall", append(dirs, flags...)...)
+	return h.runCommand(t, code, "uninstall", append(dirs, flags...)...)
 }
 
 // fileFlags returns the flags of an agent on the topology file, and further flags.
@@ -69,8 +69,8 @@ func execute(t testing.TB, args ...string) (code int, stdout, stderr string) {
 	return cmd.ProcessState.ExitCode(), out.String(), errs.String()
 }
 
-// command prepares the program, with its output in the log.
-func (h *host) command(t testing.TB, args ...string) *cnitest.Cmd {
+// prepare returns a command for cnikit-agent that has not started yet. Its output goes to the log.
+func (h *host) prepare(t testing.TB, args ...string) *cnitest.Cmd {
 	return h.node.Logged(t, agentProgram(t), args...)
 }
 
@@ -78,9 +78,9 @@ func agentProgram(t testing.TB) string {
 	return cnitest.Build(t, "github.com/cnikit/cnikit/examples/bridge-vxlan/cnikit-agent")
 }
 
-// confined returns a command line that runs the program with the chart's capabilities. Like the chart, it allows more
+// confine returns a command line that runs the program with the chart's capabilities. Like the chart, it allows more
 // only for the flags that need them, or for the value namespaces.
-func (h *host) confined(t testing.TB, args []string) []string {
+func (h *host) confine(t testing.TB, args []string) []string {
 	command := append([]string{agentProgram(t)}, args...)
 	needsMore := regexp.MustCompile(
 		`^gc$|^-(extensions|gc-interval|check|also-receive|interrupt-traffic|flannel|mtu|minimum-mtu|underlay-)`)
@@ -95,15 +95,15 @@ func (h *host) confined(t testing.TB, args []string) []string {
 	return append([]string{cnitest.Tool(t, "setpriv"), "--inh-caps=-all", capabilities}, command...)
 }
 
-// inMounts prepares the program in a mount namespace of its own, after a script.
-func (h *host) inMounts(t testing.TB, script string, args ...string) *cnitest.Cmd {
+// prepareInMounts is like prepare, but the program runs in a mount namespace of its own, after a script.
+func (h *host) prepareInMounts(t testing.TB, script string, args ...string) *cnitest.Cmd {
 	return h.node.Logged(t, cnitest.Tool(t, "unshare"),
 		append([]string{"--mount", "sh", "-ec", script + `; exec "$@"`, "sh", agentProgram(t)}, args...)...)
 }
 
 // startInMounts is start in a mount namespace of its own.
 func (h *host) startInMounts(t testing.TB, script string, flags ...string) {
-	h.launch(t, h.inMounts(t, script,
+	h.launch(t, h.prepareInMounts(t, script,
 		slices.Concat([]string{"run", "-topology", h.path("topology.json")}, h.flags, flags)...))
 }
 
@@ -118,8 +118,8 @@ func fetch(transport *http.Transport, path string) string {
 	return answer.Status + "\n" + string(body)
 }
 
-// serves waits until a page on the host's loopback contains all texts, and returns it.
-func (h *host) serves(t testing.TB, path string, texts ...string) (page string) {
+// awaitPage waits until a page on the host's loopback contains all texts, and returns it.
+func (h *host) awaitPage(t testing.TB, path string, texts ...string) (page string) {
 	t.Helper()
 	transport := &http.Transport{
 		DisableKeepAlives: true, DialContext: func(_ context.Context, network, address string) (conn net.Conn, err error) {
@@ -144,6 +144,7 @@ func unixTransport(path string) *http.Transport {
 	return &http.Transport{DisableKeepAlives: true, DialContext: dial}
 }
 
+// awaitSocket waits until commands such as status and check can reach the agent.
 func (h *host) awaitSocket(t testing.TB) {
 	t.Helper()
 	require.Eventually(t, func() bool {
@@ -151,12 +152,12 @@ func (h *host) awaitSocket(t testing.TB) {
 	}, patience, step)
 }
 
-// do runs commands in the host's namespace and returns their output.
+// do runs commands in the host's namespace and returns their output. It splits them at spaces, without a shell.
 func (h *host) do(t testing.TB, commands ...string) (all string) {
 	t.Helper()
 	for _, command := range commands {
 		words := strings.Fields(command)
-		out, code := h.output(t, cnitest.Tool(t, words[0]), words[1:]...)
+		out, code := h.capture(t, cnitest.Tool(t, words[0]), words[1:]...)
 		require.Zero(t, code, "%s: %s", command, out)
 		all += out
 	}

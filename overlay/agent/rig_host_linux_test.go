@@ -112,7 +112,7 @@ func joinHost(t testing.TB, underlay *cnitest.Underlay, node string, addrs ...st
 
 	// A killed agent leaves its lock file, and the kernel reuses the inode by which the file names the namespace.
 	removeLocks := func() {
-		for _, path := range h.locks(t) {
+		for _, path := range h.lockFiles(t) {
 			require.NoError(t, os.RemoveAll(path))
 		}
 	}
@@ -141,8 +141,8 @@ func newRunDir(t testing.TB) string {
 	return dir
 }
 
-// locks returns the lock files of agents on the host.
-func (h *host) locks(t testing.TB) []string {
+// lockFiles returns the lock files of agents on the host.
+func (h *host) lockFiles(t testing.TB) []string {
 	info, err := os.Stat(h.ns.Path())
 	require.NoError(t, err)
 	ns := info.Sys().(*syscall.Stat_t)
@@ -155,10 +155,12 @@ func (h *host) statusFile() string { return filepath.Join(h.run, "status", "a.js
 
 func (h *host) conflist() string { return h.path("net.d", "10-cnikit.conflist") }
 
+// path returns a path below the host's directory.
 func (h *host) path(parts ...string) string {
 	return filepath.Join(append([]string{h.dir}, parts...)...)
 }
 
+// publish writes the topology file.
 func (h *host) publish(t testing.TB, nodes ...overlay.Node) {
 	require.NoError(t, file.Write(h.path("topology.json"), nodes))
 }
@@ -174,7 +176,7 @@ func (h *host) start(t testing.TB, flags ...string) {
 func (h *host) startReady(t testing.TB, flags ...string) {
 	t.Helper()
 	h.start(t, flags...)
-	h.status(t, isReady)
+	h.awaitStatus(t, isReady)
 }
 
 // pluginFlags returns the flags with which the agent installs the plugins, and further flags.
@@ -194,7 +196,7 @@ func (h *host) startOn(t testing.TB, api *apiServer, flags ...string) {
 }
 
 func (h *host) startAgent(t testing.TB, flags ...string) {
-	command := h.confined(t, slices.Concat([]string{"run"}, h.flags, flags))
+	command := h.confine(t, slices.Concat([]string{"run"}, h.flags, flags))
 	h.launch(t, h.node.Logged(t, command[0], command[1:]...))
 }
 
@@ -215,15 +217,15 @@ func (h *host) state(t testing.TB) cnitest.State {
 	})
 }
 
-func member(name, addr, cidr4, cidr6 string) overlay.Node {
+func newNode(name, addr, cidr4, cidr6 string) overlay.Node {
 	return overlay.Node{
 		Name: name, UID: "uid-" + name, Created: time.Date(2025, 1, 1, 0, 0, 0, 0, time.UTC),
 		PodCIDRs: []string{cidr4, cidr6}, Addresses: []string{addr},
 	}
 }
 
-func nodeA() overlay.Node { return member("a", "192.0.2.1", "10.244.1.0/24", "fd00:1::/64") }
-func nodeB() overlay.Node { return member("b", "192.0.2.2", "10.244.2.0/24", "fd00:2::/64") }
+func nodeA() overlay.Node { return newNode("a", "192.0.2.1", "10.244.1.0/24", "fd00:1::/64") }
+func nodeB() overlay.Node { return newNode("b", "192.0.2.2", "10.244.2.0/24", "fd00:2::/64") }
 
 // publishText writes a topology file in place, as an editor might.
 func (h *host) publishText(t testing.TB, content string) {
@@ -240,9 +242,8 @@ func imageDir(t testing.TB) string {
 	return dir
 }
 
-// runtime returns a runtime for the host: it executes the installed plugins with the current
-// conflist.
-func (h *host) runtime(t testing.TB, fn func(chain.Runner, *chain.List) error) error {
+// callPlugins acts as the container runtime: fn gets a runner for the installed plugins, and the current conflist.
+func (h *host) callPlugins(t testing.TB, fn func(chain.Runner, *chain.List) error) error {
 	list, err := chain.LoadNetwork(h.path("net.d"), "cnikit")
 	require.NoError(t, err)
 	return fn(h.node.Runner(t, h.path("bin"), h.path("cache")), list)
@@ -250,7 +251,7 @@ func (h *host) runtime(t testing.TB, fn func(chain.Runner, *chain.List) error) e
 
 // runtimeStatus returns the error of STATUS.
 func (h *host) runtimeStatus(t testing.TB) error {
-	return h.runtime(t, func(r chain.Runner, l *chain.List) error {
+	return h.callPlugins(t, func(r chain.Runner, l *chain.List) error {
 		return r.Status(context.WithoutCancel(t.Context()), l)
 	})
 }
@@ -308,5 +309,5 @@ func (h *host) restart(t testing.TB, flags ...string) report {
 	h.kill(t)
 	require.NoError(t, os.Remove(h.statusFile()))
 	h.start(t, flags...)
-	return h.status(t, isSettled)
+	return h.awaitStatus(t, isSettled)
 }

@@ -51,7 +51,7 @@ func (j journey) newMatrix(t *testing.T) *matrix {
 	m := &matrix{stages: [2]stage{first, first}, whole: testenv.Scale(t, 1) > 1}
 	if first.byFlannel {
 		cnitest.NeedRoot(t)
-		m.cluster = flannelCluster(t, 2, true)
+		m.cluster = newFlannelCluster(t, 2, flannelVXLAN)
 	} else {
 		m.cluster = newWireGuardCluster(t)
 	}
@@ -78,7 +78,7 @@ func (j journey) newMatrix(t *testing.T) *matrix {
 		h.start(t, strings.Fields(first.flags)...)
 	}
 	for _, h := range m.hosts {
-		h.status(t, isSettled)
+		h.awaitStatus(t, isSettled)
 	}
 
 	m.pods = m.addPods(t, "first")
@@ -97,7 +97,7 @@ const far4, far6 = "192.0.2.22", "2001:db8::22"
 func (m *matrix) surround(t *testing.T) {
 	m.outside = joinHost(t, m.underlay, "outside", "192.0.2.9/24", "2001:db8::9/64")
 	m.routed = joinHost(t, m.underlay, "routed", "192.0.2.8/24", "2001:db8::8/64")
-	m.routed.script(t, `
+	m.routed.runScript(t, `
 		ip route add default via 192.0.2.1
 		ip route add default via 2001:db8::1
 		sysctl net.ipv4.conf.all.rp_filter=2`)
@@ -109,7 +109,7 @@ func (m *matrix) surround(t *testing.T) {
 	for _, h := range m.hosts {
 		h.do(t, "ip route add default via 192.0.2.9", "ip route add default via 2001:db8::9")
 		h.loadRules(t, "%s", kubeProxy)
-		require.NoError(t, h.netlink(t).DisableChecksumOffload("eth0")) // and segmentation: frames have their real size
+		require.NoError(t, h.openNetlink(t).DisableChecksumOffload("eth0")) // and segmentation: frames have their real size
 	}
 	serveEcho(t, m.outside.ns, []netip.Addr{netip.MustParseAddr("192.0.2.9"), netip.MustParseAddr("2001:db8::9")})
 }
@@ -123,7 +123,7 @@ func (m *matrix) addFlannelRules(t *testing.T) {
 		m.pods[i].inside().do(t, "ip link set eth0 mtu 1430")
 		h.do(t, "ip6tables -t nat -N FLANNEL-POSTRTG", "ip6tables -t nat -A POSTROUTING -j FLANNEL-POSTRTG")
 		for family, network := range []string{"10.244.0.0/16", "fd00::/24"} {
-			h.script(t, `
+			h.runScript(t, `
 				%[1]s -m mark --mark 0x4000/0x4000 -j RETURN
 				%[1]s -s %[2]s -d %[2]s -j RETURN
 				%[1]s ! -s %[2]s -d %[3]s -j RETURN
@@ -199,7 +199,7 @@ func (m *matrix) enter(t *testing.T, node int, s stage, last bool) {
 		require.NoError(t, os.Remove(h.statusFile()))
 	}
 	h.start(t, strings.Fields(s.flags)...)
-	h.status(t, func(r report) bool {
+	h.awaitStatus(t, func(r report) bool {
 		return isSettled(r) || s.byFlannel && r.Ready && !r.Stale // our IPv6 routes do not converge beside flannel's
 	})
 
@@ -209,7 +209,7 @@ func (m *matrix) enter(t *testing.T, node int, s stage, last bool) {
 		m.publish(t)
 	}
 	if s.check != "" {
-		h.awaitCheck(t, s.check)
+		h.awaitFlannelCheck(t, s.check)
 	}
 	if s.then != nil {
 		s.then(t, m, node, last)
@@ -219,8 +219,8 @@ func (m *matrix) enter(t *testing.T, node int, s stage, last bool) {
 	if last && s.mtu != 0 && m.pods[0].name != "old" {
 		for _, p := range m.pods { // they forget the MTUs of the rollout
 			narrower := fmt.Sprint("mtu lock ", s.mtu-10)
-			p.host.shows(t, "ip -4 route", narrower, 0)
-			p.host.shows(t, "ip -6 route", narrower, 0)
+			p.host.awaitOutput(t, "ip -4 route", narrower, 0)
+			p.host.awaitOutput(t, "ip -6 route", narrower, 0)
 			p.inside().do(t, "ip -4 route flush cache", "ip -6 route flush cache")
 		}
 		requireMTU(t, s.mtu, m.pods...)

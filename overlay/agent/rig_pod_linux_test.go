@@ -38,7 +38,7 @@ func (p *pod) attachment() chain.Attachment {
 }
 
 func (p *pod) add(t testing.TB) error {
-	return p.host.runtime(t, func(r chain.Runner, l *chain.List) error {
+	return p.host.callPlugins(t, func(r chain.Runner, l *chain.List) error {
 		ips, err := rig.Attach(t, r, l, p.attachment())
 		if err != nil {
 			return err
@@ -65,11 +65,15 @@ func (p *pod) computeChecksums() error {
 }
 
 func (p *pod) check(t testing.TB) error {
-	return p.host.runtime(t, func(r chain.Runner, l *chain.List) error { return r.Check(t.Context(), l, p.attachment()) })
+	return p.host.callPlugins(t, func(r chain.Runner, l *chain.List) error {
+		return r.Check(t.Context(), l, p.attachment())
+	})
 }
 
 func (p *pod) del(t testing.TB) error {
-	return p.host.runtime(t, func(r chain.Runner, l *chain.List) error { return r.Del(t.Context(), l, p.attachment()) })
+	return p.host.callPlugins(t, func(r chain.Runner, l *chain.List) error {
+		return r.Del(t.Context(), l, p.attachment())
+	})
 }
 
 // reach pings an address until it answers.
@@ -88,8 +92,8 @@ func (p *pod) requireCutOff(t testing.TB, to netip.Addr, why string) {
 	require.ErrorIs(t, err, cnitest.ErrNoReply, why)
 }
 
-// await is like reach, but returns within milliseconds of the first possible answer.
-func (p *pod) await(t testing.TB, to netip.Addr) {
+// awaitReply is like reach, but returns within milliseconds of the first possible answer.
+func (p *pod) awaitReply(t testing.TB, to netip.Addr) {
 	t.Helper()
 	require.Eventually(t, func() bool {
 		_, err := p.ns.Ping(t.Context(), cnitest.Ping{To: to, Timeout: step})

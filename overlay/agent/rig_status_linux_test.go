@@ -38,8 +38,8 @@ type targetReport struct {
 	Held      []string
 }
 
-// status waits until the status file satisfies a condition.
-func (h *host) status(t testing.TB, wanted func(report) bool) report {
+// awaitStatus waits until the status file satisfies a condition.
+func (h *host) awaitStatus(t testing.TB, wanted func(report) bool) report {
 	t.Helper()
 	var r report
 	awaitText(t, step/2, contentOf(h.statusFile()), func(text string) bool {
@@ -85,60 +85,78 @@ func findingsAt(all []result, levels ...string) (found reconcile.Findings) {
 func (r report) warnings() reconcile.Findings { return findingsAt(r.Findings, "warning", "advisory") }
 func (r report) reasons() reconcile.Findings  { return findingsAt(r.Findings, "not-ready") }
 
-// A cause selects findings by code, by subject, and by values in their text. An empty part selects all.
-type cause struct {
-	code, subject string
-	values        []string
+// A finding is a pattern for the findings that the agent reports. An empty field matches anything.
+type finding struct {
+	Code    string   // a constant of package codes
+	Subject string   // what the finding is about, such as a link, a file or a node
+	Text    []string // values that its message or fix must contain
 }
 
-func finding(code, subject string, values ...string) cause { return cause{code, subject, values} }
-
-func (c cause) matches(f reconcile.Finding) bool {
-	lacks := func(value string) bool { return !strings.Contains(f.Error(), value) }
-	return cmp.Or(c.code, f.Code) == f.Code && cmp.Or(c.subject, f.Subject) == f.Subject &&
-		!slices.ContainsFunc(c.values, lacks)
+func (f finding) matches(got reconcile.Finding) bool {
+	lacks := func(value string) bool { return !strings.Contains(got.Error(), value) }
+	return cmp.Or(f.Code, got.Code) == got.Code && cmp.Or(f.Subject, got.Subject) == got.Subject &&
+		!slices.ContainsFunc(f.Text, lacks)
 }
 
-func (c cause) in(all reconcile.Findings) bool { return slices.ContainsFunc(all, c.matches) }
+func (f finding) in(all reconcile.Findings) bool { return slices.ContainsFunc(all, f.matches) }
 
-func requireFinding(t testing.TB, all reconcile.Findings, c cause) {
+func requireFinding(t testing.TB, all reconcile.Findings, f finding) {
 	t.Helper()
-	require.True(t, c.in(all), "want %+v in %#v", c, all)
+	require.True(t, f.in(all), "want %+v in %#v", f, all)
 }
 
-// warned waits until the status has one warning for each cause and no others, and requires that the node is ready.
-// Earlier warnings may differ, because the agent also reads the host in the middle of a change.
-func (h *host) warned(t testing.TB, causes ...cause) report {
+// awaitOnlyFindings waits until the node has exactly these warnings and advisories, in order, and requires that it is
+// ready. Earlier reports may differ, because the agent also reads the host in the middle of a change.
+func (h *host) awaitOnlyFindings(t testing.TB, want ...finding) report {
 	t.Helper()
-	r := h.status(t, func(r report) bool { return slices.EqualFunc(causes, r.warnings(), cause.matches) })
+	r := h.awaitStatus(t, func(r report) bool { return slices.EqualFunc(want, r.warnings(), finding.matches) })
 	assert.True(t, r.Ready)
 	assert.Equal(t, r.warnings().Strings(), r.Warnings, "the text for older readers")
 	return r
 }
 
-// unwarned is like warned, for a status without warnings.
-func (h *host) unwarned(t testing.TB) {
+// awaitNoFindings waits until the node has no warnings or advisories at all, and requires that it is ready.
+func (h *host) awaitNoFindings(t testing.TB) {
 	t.Helper()
-	h.warned(t)
+	h.awaitOnlyFindings(t)
 }
 
-// awaitWarning waits until a ready node has a warning for a cause, or has none.
-func (h *host) awaitWarning(t testing.TB, c cause, want bool) {
+// awaitFinding waits until the node is ready and reports the finding as a warning or an advisory.
+func (h *host) awaitFinding(t testing.TB, f finding) {
 	t.Helper()
-	h.status(t, func(r report) bool { return r.Ready && c.in(r.warnings()) == want })
+	h.awaitStatus(t, func(r report) bool { return r.Ready && f.in(r.warnings()) })
 }
 
-// awaitReason waits until the node is not ready for a cause.
-func (h *host) awaitReason(t testing.TB, c cause) report {
+// awaitNoFinding waits until the node is ready and has no such warning or advisory.
+func (h *host) awaitNoFinding(t testing.TB, f finding) {
 	t.Helper()
-	return h.status(t, func(r report) bool { return !r.Ready && c.in(r.reasons()) })
+	h.awaitStatus(t, func(r report) bool { return r.Ready && !f.in(r.warnings()) })
 }
 
-// notReadyFor is like awaitReason, but the first report of a node that is not ready must have the cause.
-func (h *host) notReadyFor(t testing.TB, c cause) report {
+// awaitNote waits until the node reports the finding as a note.
+func (h *host) awaitNote(t testing.TB, f finding) {
 	t.Helper()
-	r := h.status(t, notReady)
-	requireFinding(t, r.reasons(), c)
+	r := h.awaitStatus(t, func(r report) bool { return f.in(r.NoteFindings) })
+	assert.Equal(t, r.NoteFindings.Strings(), r.Notes, "the text for older readers")
+}
+
+// awaitNoNote waits until the node has no such note.
+func (h *host) awaitNoNote(t testing.TB, f finding) {
+	t.Helper()
+	h.awaitStatus(t, func(r report) bool { return !f.in(r.NoteFindings) })
+}
+
+// awaitNotReady waits until the node is not ready because of the finding.
+func (h *host) awaitNotReady(t testing.TB, f finding) report {
+	t.Helper()
+	return h.awaitStatus(t, func(r report) bool { return !r.Ready && f.in(r.reasons()) })
+}
+
+// awaitFirstNotReady is like awaitNotReady, but the first report that is not ready must already have the finding.
+func (h *host) awaitFirstNotReady(t testing.TB, f finding) report {
+	t.Helper()
+	r := h.awaitStatus(t, notReady)
+	requireFinding(t, r.reasons(), f)
 	return r
 }
 
@@ -151,7 +169,7 @@ type checkReport struct {
 // check runs the command check, and requires an exit code.
 func (h *host) check(t testing.TB, code int, flags ...string) (r checkReport) {
 	t.Helper()
-	out := h.cli(t, code, "check", append([]string{"-json", "-host-root", h.dir}, flags...)...)
+	out := h.runCommand(t, code, "check", append([]string{"-json", "-host-root", h.dir}, flags...)...)
 	require.NoError(t, json.NewDecoder(strings.NewReader(out)).Decode(&r), out)
 	return r
 }
@@ -161,8 +179,8 @@ func (r checkReport) of(level, topic string) reconcile.Findings {
 	return findingsAt(slices.DeleteFunc(slices.Clone(r.Results), func(r result) bool { return r.Topic != topic }), level)
 }
 
-// has requires a result.
-func (r checkReport) has(t testing.TB, level, topic string, c cause) {
+// require fails the test unless there is a matching result with the level ("ok", "note" or "fail") and the topic.
+func (r checkReport) require(t testing.TB, level, topic string, f finding) {
 	t.Helper()
-	require.True(t, c.in(r.of(level, topic)), "want %s %s %+v in %#v", level, topic, c, r.Results)
+	require.True(t, f.in(r.of(level, topic)), "want %s %s %+v in %#v", level, topic, f, r.Results)
 }
