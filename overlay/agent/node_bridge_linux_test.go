@@ -8,26 +8,8 @@ import (
 
 	"github.com/stretchr/testify/require"
 
-	"github.com/cnikit/cnikit/cni/netif"
 	"github.com/cnikit/cnikit/internal/codes"
 )
-
-// runLocked runs a function while the agent cannot repair the bridge. It first waits until a running repair ends.
-func (h *host) runLocked(t *testing.T, fn func()) {
-	t.Helper()
-	defer h.lock(t)()
-	fn()
-}
-
-// lock takes the lock of the namespace that plugins and agent share.
-func (h *host) lock(t *testing.T) (unlock func()) {
-	ns, err := netif.Open(h.ns.Path())
-	require.NoError(t, err)
-	t.Cleanup(ns.Close)
-	unlock, err = ns.Lock(t.Context())
-	require.NoError(t, err)
-	return unlock
-}
 
 // Network managers change unknown interfaces, which cuts off all pods of a node.
 func TestTheBridgeIsKept(t *testing.T) {

@@ -2,11 +2,7 @@ package agent_test
 
 import (
 	"fmt"
-	"os"
-	"path/filepath"
-	"regexp"
 	"slices"
-	"strconv"
 	"testing"
 	"time"
 
@@ -15,37 +11,6 @@ import (
 	"github.com/cnikit/cnikit/cni/cnitest"
 	"github.com/cnikit/cnikit/overlay"
 )
-
-// absentNode returns a Node without a host.
-func absentNode(i int) overlay.Node {
-	return newNode(fmt.Sprint("n", i), fmt.Sprintf("172.16.%d.%d", i>>8, i&255), fmt.Sprintf("10.%d.%d.0/24", i>>8, i&255),
-		fmt.Sprintf("fd01:%x::/64", i))
-}
-
-func absentNodes(count int) (nodes []overlay.Node) {
-	for i := range count {
-		nodes = append(nodes, absentNode(i))
-	}
-	return nodes
-}
-
-// sumInFiles adds the numbers that a pattern finds in files.
-func sumInFiles(files, pattern string) (n int) {
-	paths, _ := filepath.Glob(files)
-	for _, path := range paths {
-		text, _ := os.ReadFile(path)
-		n += sum(string(text), pattern)
-	}
-	return n
-}
-
-func sum(text, pattern string) (n int) {
-	for _, m := range regexp.MustCompile(pattern).FindAllStringSubmatch(text, -1) {
-		value, _ := strconv.Atoi(m[1])
-		n += value
-	}
-	return n
-}
 
 // churn is a cluster whose node a watches an API server with many Nodes.
 type churn struct {

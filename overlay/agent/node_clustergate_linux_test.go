@@ -2,7 +2,6 @@ package agent_test
 
 import (
 	"errors"
-	"fmt"
 	"testing"
 
 	"github.com/stretchr/testify/require"
@@ -11,28 +10,6 @@ import (
 	"github.com/cnikit/cnikit/internal/codes"
 	"github.com/cnikit/cnikit/internal/test/fakeapi"
 )
-
-const clusterPolicyCRD = "clusternetworkpolicies.policy.networking.k8s.io"
-
-// newClusterPolicyRig is a gateRig with a cluster policy instead of the NetworkPolicy. In the namespaces with the label
-// tenant, except "system", pods deny the pods of "system". The namespace "plain" lacks the label.
-func newClusterPolicyRig(t *testing.T) *gateRig {
-	r := newGateRig(t)
-	r.extra = []string{"-network-policy-cluster"}
-	r.api.Delete("networkpolicies", "shop/db")
-	r.api.putJSON("Namespace", `{"metadata":{"name":"shop","labels":{"tenant":"a"}}}`,
-		`{"metadata":{"name":"system"}}`, `{"metadata":{"name":"plain"}}`)
-	r.api.putJSON("Pod", `{"metadata":{"namespace":"plain","name":"plain"},"spec":{"nodeName":"a"}}`)
-	r.api.putJSON("CustomResourceDefinition", `{"metadata":{"name":"`+clusterPolicyCRD+`"},
-		"spec":{"versions":[{"name":"v1beta1","served":true}]},
-		"status":{"conditions":[{"type":"Established","status":"True"}]}}`)
-	const system = `{"key":"kubernetes.io/metadata.name","operator":%q,"values":["system"]}`
-	r.api.putJSON("ClusterNetworkPolicy", fmt.Sprintf(`{"metadata":{"name":"tenants"},
-		"spec":{"tier":"Admin","priority":1,
-		"subject":{"namespaces":{"matchExpressions":[{"key":"tenant","operator":"Exists"},`+system+`]}},
-		"ingress":[{"action":"Deny","from":[{"namespaces":{"matchExpressions":[`+system+`]}}]}]}}`, "NotIn", "In"))
-	return r
-}
 
 func (r *gateRig) gatePath() string {
 	return remote.GatePath(r.path("leases", ".cnikit-agent", "cnikit", "agent.sock"))

@@ -8,7 +8,6 @@ import (
 	"github.com/stretchr/testify/assert"
 	"github.com/stretchr/testify/require"
 
-	"github.com/cnikit/cnikit/cni/install"
 	"github.com/cnikit/cnikit/internal/codes"
 )
 
@@ -126,14 +125,6 @@ func TestWithABadTemplateAConflistForOtherPodCIDRsWillNotDo(t *testing.T) {
 	}
 }
 
-// putPlugin installs a plugin that supports only VERSION.
-func (h *host) putPlugin(t *testing.T, name, versions string) {
-	t.Helper()
-	require.NoError(t, os.MkdirAll(h.path("bin"), 0o755))
-	script := "#!/bin/sh\necho '{\"cniVersion\":\"1.0.0\",\"supportedVersions\":[" + versions + "]}'\n"
-	h.replaceExecutable(t, name, script, 0o755)
-}
-
 // A runtime uses the highest version of the list, and a chained plugin may refuse it.
 func TestTheConflistListsVersionsThatAllPluginsSpeak(t *testing.T) {
 	long(t)
@@ -193,12 +184,4 @@ func TestHostPort(t *testing.T) {
 	h.stop(t)
 	h.uninstall(t, exitOK)
 	require.Empty(t, before.Diff(h.state(t)))
-}
-
-const portmapPlugin = `{"type": "cnikit-portmap", "capabilities": {"portMappings": true}}`
-
-// templateWith returns the template of the bridge with a chained plugin.
-func templateWith(plugin string) string {
-	const chained = "{{- range .Chained}}"
-	return strings.Replace(install.BridgeTemplate, chained, ", "+plugin+chained, 1)
 }

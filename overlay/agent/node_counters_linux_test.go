@@ -2,45 +2,10 @@ package agent_test
 
 import (
 	"fmt"
-	"slices"
-	"strings"
 	"testing"
 
-	"github.com/stretchr/testify/assert"
 	"github.com/stretchr/testify/require"
 )
-
-// uncountedDrops returns the rules and chains of a ruleset that drop or reject packets without a counter, and the
-// tables that drop with one.
-func uncountedDrops(ruleset string) (uncounted, tables []string) {
-	var table string
-	for line := range strings.Lines(ruleset) {
-		rule, _, _ := strings.Cut(line, ` comment "`)
-		words := strings.Fields(strings.NewReplacer(";", " ", ",", " ").Replace(rule))
-		switch {
-		case len(words) > 2 && words[0] == "table":
-			table = words[1] + " " + words[2]
-		case !slices.Contains(words, "drop") && !slices.Contains(words, "reject"):
-		case slices.Contains(words, "counter"):
-			tables = append(tables, table)
-		default:
-			uncounted = append(uncounted, table+": "+strings.TrimSpace(line))
-		}
-	}
-	return uncounted, slices.Compact(tables)
-}
-
-// awaitCountedDrops waits until the tables drop packets, and no rule of the host does so without a counter.
-func (h *host) awaitCountedDrops(t *testing.T, tables ...string) {
-	t.Helper()
-	require.EventuallyWithT(t, func(c *assert.CollectT) {
-		ruleset, err := h.ns.Command(t.Context(), "nft", "list", "ruleset").Output()
-		require.NoError(c, err)
-		uncounted, dropping := uncountedDrops(string(ruleset))
-		require.Empty(c, uncounted)
-		require.Subset(c, dropping, tables)
-	}, patience, 5*step)
-}
 
 func TestEveryDropHasACounter(t *testing.T) {
 	long(t)

@@ -5,75 +5,15 @@ import (
 	"context"
 	"crypto/rand"
 	"net/netip"
-	"path/filepath"
 	"strings"
 	"testing"
-	"time"
 
 	"github.com/stretchr/testify/require"
 
 	"github.com/cnikit/cnikit/cni/cnitest"
 	"github.com/cnikit/cnikit/internal/codes"
-	"github.com/cnikit/cnikit/internal/test/testenv"
 	"github.com/cnikit/cnikit/overlay/wireguard"
 )
-
-func (h *host) keyFile() string { return h.path("keys", "wireguard.key") }
-
-func (h *host) hasWireGuard(t *testing.T) bool {
-	if h.ns.Command(t.Context(), cnitest.Tool(t, "ip"), "link", "add", "probe", "type", "wireguard").Run() != nil {
-		return false
-	}
-	h.do(t, "ip link del probe")
-	return true
-}
-
-// newWireGuardCluster returns two hosts that can run both backends. wireguard-go stands in for a missing device.
-func newWireGuardCluster(t *testing.T) *cluster {
-	c := newWireGuardClusterWithoutRanges(t)
-	for _, h := range c.hosts {
-		h.flags = append(h.flags, "-wireguard-pod-ranges=10.244.0.0/16,fd00::/24")
-	}
-	return c
-}
-
-func newWireGuardClusterWithoutRanges(t *testing.T) *cluster {
-	cnitest.NeedRoot(t)
-	c := newCluster(t, 2)
-	for _, h := range c.hosts {
-		h.flags = append(h.flags, "-hold-deletes=200ms", "-wireguard-key-file", h.keyFile())
-		if h.hasWireGuard(t) {
-			continue
-		}
-		h.userspaceWireGuard = true
-		userspace := filepath.Join(testenv.Peers(t, "golang.zx2c4.com/wireguard"), "wireguard")
-		device := "wg" + rand.Text()[:10] // the hosts share the directory of the sockets
-		h.flags = append(h.flags, "-wireguard-device", device, "-wireguard-userspace", userspace)
-		t.Cleanup(func() { // ends the process
-			_ = h.ns.Command(context.WithoutCancel(t.Context()), cnitest.Tool(t, "ip"), "link", "del", device).Run()
-		})
-	}
-	return c
-}
-
-// runKeyCommand runs public-key or rotate-key, and returns the printed key.
-func (h *host) runKeyCommand(t *testing.T, args ...string) string {
-	t.Helper()
-	code, stdout, stderr := execute(t, append(args, "-wireguard-key-file", h.keyFile())...)
-	require.Zero(t, code, stderr)
-	return strings.TrimSpace(stdout)
-}
-
-func (c *cluster) publishKeys(t *testing.T) {
-	for i, h := range c.hosts {
-		c.publishKey(t, i, h.runKeyCommand(t, "public-key"))
-	}
-}
-
-func (c *cluster) publishKey(t *testing.T, i int, key string) {
-	c.nodes[i].Data = map[string]string{wireguard.PublicKeyData: key}
-	c.publish(t)
-}
 
 // sendsUnencrypted sends a secret in both families and directions, and reports whether the underlay has seen it.
 func (c *cluster) sendsUnencrypted(t *testing.T) bool {
@@ -85,31 +25,6 @@ func (c *cluster) sendsUnencrypted(t *testing.T) bool {
 		}
 	}
 	return bytes.Contains(tap.end(), secret)
-}
-
-// awaitCleanCheck repeats the command check until it does not find a fault.
-func (h *host) awaitCleanCheck(t *testing.T) {
-	t.Helper()
-	for began := time.Now(); ; time.Sleep(10 * step) {
-		out, err := h.ns.Command(t.Context(), agentProgram(t), "check", "-status-file", h.statusFile()).CombinedOutput()
-		if err == nil {
-			return
-		}
-		require.Less(t, time.Since(began), patience, "%s", out)
-	}
-}
-
-// requireTooLarge requires that the sender of a packet learns of a smaller MTU, and lets it forget that again.
-func requireTooLarge(t *testing.T, from, to *pod, size int) {
-	t.Helper()
-	sender := from.inside()
-	for _, ip := range to.ips {
-		_, err := from.ns.Ping(t.Context(), cnitest.Ping{To: ip, Size: size, DontFragment: true})
-		require.Error(t, err)
-		sender.awaitOutput(t, "ip route get "+ip.String(), " mtu ", 1)
-	}
-	sender.do(t, "ip -4 route flush cache")
-	sender.do(t, "ip -6 route flush cache")
 }
 
 func TestANodeThatEncryptsAloneWarns(t *testing.T) {

@@ -1,12 +1,9 @@
 package agent_test
 
 import (
-	"encoding/json"
 	"errors"
 	"fmt"
-	"os"
 	"path/filepath"
-	"strings"
 	"testing"
 
 	"github.com/cilium/ebpf"
@@ -20,50 +17,6 @@ import (
 	"github.com/cnikit/cnikit/datapath/extension/extensiontest"
 	"github.com/cnikit/cnikit/internal/codes"
 )
-
-func newCgroup(t *testing.T) string {
-	mounts, err := os.ReadFile("/proc/self/mounts")
-	require.NoError(t, err)
-	dir, err := "", errors.New("cgroup2 is not mounted")
-	for line := range strings.Lines(string(mounts)) {
-		if fields := strings.Fields(line); fields[2] == "cgroup2" && err != nil {
-			dir, err = os.MkdirTemp(fields[1], "cnikit-test-")
-		}
-	}
-	require.NoError(t, err)
-	t.Cleanup(func() { os.Remove(dir) })
-	return dir
-}
-
-// hookedPlace is an attachment in the status file.
-type hookedPlace struct {
-	Interface, Pod string
-	State          extension.State
-	Generation     int
-	Extensions     map[string]extension.UseState
-}
-
-// awaitHooks waits until the extension "guard" has a state at the named places, and returns all places.
-func (h *host) awaitHooks(t *testing.T, state extension.UseState, names ...string) map[string]hookedPlace {
-	t.Helper()
-	return h.awaitHookGeneration(t, state, 1, names...)
-}
-
-// awaitHookGeneration is like awaitHooks, but also waits until the places have reached a generation.
-func (h *host) awaitHookGeneration(t *testing.T, state extension.UseState,
-	generation int, names ...string,
-) (places map[string]hookedPlace) {
-	t.Helper()
-	h.awaitStatus(t, func(r report) bool {
-		text, _ := json.Marshal(r.Features["extensions"])
-		all := json.Unmarshal(text, &places) == nil && r.Ready
-		for _, name := range names {
-			all = all && places[name].Extensions["guard"] == state && places[name].Generation >= generation
-		}
-		return all
-	})
-	return places
-}
 
 func TestHostsExtensions(t *testing.T) {
 	long(t)

@@ -12,7 +12,6 @@ import (
 	"github.com/stretchr/testify/require"
 
 	"github.com/cnikit/cnikit/internal/codes"
-	"github.com/cnikit/cnikit/internal/kernel/nl"
 )
 
 // flannelEnv is subnet.env of node a.
@@ -29,12 +28,6 @@ func (h *host) subnetEnv() string { return filepath.Join(h.run, "flannel", "subn
 func (h *host) putSubnetEnv(t *testing.T, text string) {
 	require.NoError(t, os.MkdirAll(filepath.Dir(h.subnetEnv()), 0o700))
 	require.NoError(t, os.WriteFile(h.subnetEnv(), []byte(text), 0o600))
-}
-
-func (h *host) openNetlink(t *testing.T) (conn *nl.Conn) {
-	require.NoError(t, h.ns.Do(func() (err error) { conn, err = nl.Open(); return err }))
-	t.Cleanup(conn.Close)
-	return conn
 }
 
 // A flannelSetting is a difference from flannel's defaults.

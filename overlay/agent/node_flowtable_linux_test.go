@@ -2,9 +2,7 @@ package agent_test
 
 import (
 	"fmt"
-	"io"
 	"net"
-	"net/netip"
 	"os"
 	"path/filepath"
 	"regexp"
@@ -89,41 +87,6 @@ func needOffload(t *testing.T) {
 	const rules = "table inet t { flowtable f { hook ingress priority 0; }; chain c { flow add @f; }; }"
 	probe := rig.NewNamespace(t).Command(t.Context(), cnitest.Tool(t, "nft"), rules)
 	testenv.Optional(t, "flowtables", probe.Run())
-}
-
-// A stream is a TCP connection whose two ends the test holds.
-type stream struct{ client, server net.Conn }
-
-// connect dials an address that leads to port 8080 of a pod.
-func connect(t *testing.T, from, to *pod, at string) (s stream) {
-	t.Helper()
-	listener := listen(t, to.ns, "tcp4", ":8080")
-	defer listener.Close()
-	require.NoError(t, from.ns.Do(func() (err error) {
-		if s.client, err = net.DialTimeout("tcp", at, patience); err == nil {
-			s.server, err = listener.Accept()
-		}
-		return err
-	}))
-	t.Cleanup(func() { _, _ = s.client.Close(), s.server.Close() })
-	return s
-}
-
-func (p *pod) endpoint() string { return netip.AddrPortFrom(p.ips[0], 8080).String() }
-
-func transfer(from, to net.Conn, size int, limit time.Duration) error {
-	go func() { _, _ = from.Write(make([]byte, size)) }() // the reader reports a failure
-	_ = to.SetReadDeadline(time.Now().Add(limit))
-	_, err := io.CopyN(io.Discard, to, int64(size))
-	return err
-}
-
-func (s stream) roundTrip(t *testing.T, n int) {
-	t.Helper()
-	for range n {
-		require.NoError(t, transfer(s.client, s.server, 1, patience))
-		require.NoError(t, transfer(s.server, s.client, 1, patience))
-	}
 }
 
 // readCounter returns the first number that a pattern finds in a file of /proc/net.

@@ -4,91 +4,15 @@ import (
 	"errors"
 	"fmt"
 	"os"
-	"path"
 	"path/filepath"
-	"slices"
-	"strings"
 	"testing"
 
-	"github.com/stretchr/testify/assert"
 	"github.com/stretchr/testify/require"
 
-	"github.com/cnikit/cnikit/cni"
 	"github.com/cnikit/cnikit/cni/cnitest"
 	"github.com/cnikit/cnikit/cni/netif"
 	"github.com/cnikit/cnikit/cni/remote"
-	"github.com/cnikit/cnikit/internal/codes"
 )
-
-// rbacFix is in the error of an ADD that waits for policies which the agent may not read.
-const rbacFix = "add the verbs list and watch"
-
-func policiesForbidden() finding {
-	return finding{Code: codes.PolicySourceError, Text: []string{rbacFix}}
-}
-
-// gateRig is a node with -network-policy alone. In the namespace "shop", only web may reach db.
-type gateRig struct {
-	*host
-	t     *testing.T
-	api   *apiServer
-	extra []string // flags
-}
-
-func newGateRig(t *testing.T) *gateRig {
-	h := newHost(t)
-	return &gateRig{host: h, t: t, api: newShopAPI(t, h)}
-}
-
-func (r *gateRig) run(flags ...string) {
-	r.startOn(r.t, r.api, r.pluginFlags(r.t, slices.Concat(flags, r.extra)...)...)
-}
-
-func (r *gateRig) enforce() {
-	r.run("-network-policy", "-network-policy-routers=vpn")
-	r.awaitConflistWith(r.t, `"gate"`)
-}
-
-// try attaches "namespace/name". The pod gets the lowest free addresses.
-func (r *gateRig) try(name string) (*pod, error) {
-	cursors, _ := filepath.Glob(r.path("leases", "cnikit", "last_reserved_ip*"))
-	for _, cursor := range cursors {
-		require.NoError(r.t, os.Remove(cursor))
-	}
-	p := r.newPod(r.t, path.Base(name)).named(name)
-	return p, p.add(r.t)
-}
-
-func (r *gateRig) add(name string) *pod {
-	p, err := r.try(name)
-	require.NoError(r.t, err)
-	return p
-}
-
-func (r *gateRig) requireWaits(name, reason string) {
-	_, err := r.try(name)
-	require.ErrorContains(r.t, err, reason)
-	require.Equal(r.t, cni.CodeTryAgain, cni.AsError(err).Code)
-}
-
-// awaitRestricted waits until the tables have the addresses of exactly these pods.
-func (r *gateRig) awaitRestricted(pods ...*pod) {
-	r.t.Helper()
-	require.EventuallyWithT(r.t, func(t *assert.CollectT) {
-		table, _ := r.ns.Command(r.t.Context(), "sh", "-c", "nft list set bridge cnikit_sources_cnikit sources4; "+
-			"nft list set inet cnikit_sources_cnikit sources4").CombinedOutput()
-		require.Equal(t, len(pods), strings.Count(string(table), `" . `), string(table))
-		for _, p := range pods {
-			require.Regexp(t, fmt.Sprintf(`"%s" \. %s\b`, netif.HostName(p.name, "eth0"), p.ips[0]), string(table))
-		}
-	}, patience, step)
-}
-
-func (r *gateRig) startForbidden() {
-	r.api.forbidPolicies()
-	r.enforce()
-	r.awaitFinding(r.t, policiesForbidden())
-}
 
 func TestOnlyPodsWithPoliciesNeedTheAgent(t *testing.T) {
 	t.Parallel()

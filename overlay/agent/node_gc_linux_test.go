@@ -69,9 +69,6 @@ func (h *host) addLibcniPod(t *testing.T, network, name string) *pod {
 	return p
 }
 
-// vanish removes the interface of a pod without a DEL.
-func (p *pod) vanish(t *testing.T) { p.inside().do(t, "ip link del eth0") }
-
 func TestGCByTheListOfTheRuntime(t *testing.T) {
 	t.Parallel()
 	h := newGCHost(t, "-cri-socket", "unix://"+serveCRI(t))

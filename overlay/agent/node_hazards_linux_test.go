@@ -3,7 +3,6 @@ package agent_test
 import (
 	"context"
 	"fmt"
-	"net"
 	"os"
 	"strings"
 	"syscall"
@@ -19,36 +18,7 @@ import (
 	"github.com/cnikit/cnikit/datapath/extension"
 	"github.com/cnikit/cnikit/datapath/extension/extensiontest"
 	"github.com/cnikit/cnikit/internal/codes"
-	"github.com/cnikit/cnikit/internal/test/testenv"
 )
-
-func (h *host) linkIndex(t *testing.T, name string) int {
-	var link *net.Interface
-	require.NoError(t, h.ns.Do(func() (err error) { link, err = net.InterfaceByName(name); return err }))
-	return link.Index
-}
-
-// attachForeign attaches the program "foreign" of another tool, until the test ends or the result is closed.
-func attachForeign(t *testing.T, point attach.Point) *attach.Attachment {
-	testenv.BPF(t)
-	points := attach.Points{point: "foreign"}
-	spec, err := attach.PassAll(points)
-	require.NoError(t, err)
-	plan, err := datapath.NewPlan(spec, nil, datapath.Options{})
-	require.NoError(t, err)
-	a, err := attach.OpenTemporary()
-	require.NoError(t, err)
-	t.Cleanup(func() { _ = a.Close() })
-	_, err = a.Apply(plan, points)
-	require.NoError(t, err)
-	return a
-}
-
-func hasTCX(t *testing.T) bool {
-	support, err := attach.Probe()
-	require.NoError(t, err)
-	return support.TCX == nil
-}
 
 func TestRequiredHooksRunFirst(t *testing.T) {
 	long(t)

@@ -3,10 +3,8 @@ package agent_test
 import (
 	"encoding/json"
 	"os"
-	"regexp"
 	"strings"
 	"testing"
-	"time"
 
 	"github.com/stretchr/testify/assert"
 	"github.com/stretchr/testify/require"
@@ -69,17 +67,6 @@ $`, h.runCommand(t, exitOK, "status"))
 	h.awaitSocket(t)
 	h.stop(t)
 	assert.NoFileExists(t, h.socket())
-}
-
-// causeDrift deletes a route until a repair is counted. A repair after an interrupted dump is not.
-func (h *host) causeDrift(t *testing.T) {
-	counted := regexp.MustCompile(`drift_repaired_total\{target="vxlan routes"\} [1-9]`)
-	for began := time.Now(); !counted.MatchString(h.awaitPage(t, "/metrics", "200 OK")); time.Sleep(10 * step) {
-		require.Less(t, time.Since(began), patience)
-		h.awaitRoutes(t, routes{present: []string{"10.244.2.0/24"}})
-		h.do(t, "ip route del 10.244.2.0/24")
-		h.awaitRoutes(t, routes{present: []string{"10.244.2.0/24"}})
-	}
 }
 
 func TestProbeFindsAFirewallBetweenNodes(t *testing.T) {

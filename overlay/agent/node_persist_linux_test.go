@@ -7,7 +7,6 @@ import (
 	"os"
 	"path/filepath"
 	"slices"
-	"strconv"
 	"strings"
 	"testing"
 
@@ -15,34 +14,12 @@ import (
 	"github.com/stretchr/testify/require"
 
 	"github.com/cnikit/cnikit/cni"
-	"github.com/cnikit/cnikit/cni/cnitest"
 	"github.com/cnikit/cnikit/datapath"
 	"github.com/cnikit/cnikit/datapath/attach"
 	"github.com/cnikit/cnikit/datapath/extension"
 	"github.com/cnikit/cnikit/datapath/extension/extensiontest"
 	"github.com/cnikit/cnikit/internal/codes"
 )
-
-// prepareExtension publishes node a and starts the extension "guard". It returns the flags for an agent that installs
-// the plugins, uses the extension and keeps its pins in root.
-func (h *host) prepareExtension(t *testing.T, root string, more ...string) []string {
-	h.publish(t, nodeA())
-	extensiontest.Start(t, h.path("x", "guard", extension.SocketName), new(extensiontest.Extension).Serve)
-	flags := h.pluginFlags(t, "-extensions=directory", "-extension-dir", h.path("x"), "-extension-link", "-bpf-dir", root)
-	return append(flags, more...)
-}
-
-// startWithExtension starts the extension "guard" and an agent that uses it.
-func (h *host) startWithExtension(t *testing.T, root string, flags ...string) {
-	h.start(t, h.prepareExtension(t, root, flags...)...)
-}
-
-// runInAgent runs a script in the mount namespace of the agent.
-func (h *host) runInAgent(t *testing.T, script string) {
-	out, err := h.ns.Command(t.Context(), cnitest.Tool(t, "nsenter"), "--mount",
-		"--target", strconv.Itoa(h.agent.Process.Pid), "sh", "-ec", script).CombinedOutput()
-	require.NoError(t, err, "%s", out)
-}
 
 func TestExtensionsOnAHostWithoutAUsableBPFFS(t *testing.T) {
 	long(t)

@@ -52,11 +52,6 @@ func newTracedHost(t *testing.T, options ...string) (h *host, trace string, addP
 // seconds after the ADD. No condition tells that the agent will stay idle.
 const aftermath = 3 * time.Second
 
-// cpuTime returns the CPU time of the agent's threads.
-func (h *host) cpuTime() time.Duration {
-	return time.Duration(sumInFiles(fmt.Sprintf("/proc/%d/task/*/schedstat", h.agent.Process.Pid), `^(\d+)`))
-}
-
 func TestAPodStartReadsNothingAboutOtherPods(t *testing.T) {
 	long(t)
 	h, trace, addPod := newTracedHost(t, "-s", "65536", "-e", "trace=read,%file")

@@ -15,14 +15,6 @@ import (
 	"github.com/cnikit/cnikit/overlay"
 )
 
-// recreatedNodeA returns node a after it was deleted and created again, with another identity and other
-// Pod CIDRs.
-func recreatedNodeA() overlay.Node {
-	n := newNode("a", "192.0.2.1", "10.244.7.0/24", "fd00:7::/64")
-	n.UID, n.Created = "uid-a-again", n.Created.Add(time.Hour)
-	return n
-}
-
 // heirOfNodeA returns a node with the former Pod CIDRs of node a.
 func heirOfNodeA() overlay.Node {
 	n := newNode("d", "192.0.2.4", "10.244.1.0/24", "fd00:1::/64")

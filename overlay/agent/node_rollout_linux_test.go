@@ -15,22 +15,6 @@ import (
 	"github.com/cnikit/cnikit/internal/test/fakeapi"
 )
 
-const strictProbe = "/readyz/strict"
-
-// awaitBlocker waits until the strict probe fails because of the finding, and requires that the node stays ready.
-func (h *host) awaitBlocker(t *testing.T, f finding) {
-	t.Helper()
-	h.awaitPage(t, "/readyz", "200 OK")
-	h.awaitStatus(t, func(r report) bool { return f.in(findingsAt(r.Findings, "blocker")) })
-	h.awaitPage(t, strictProbe, append([]string{"503 "}, f.Text...)...)
-	h.awaitSocket(t)
-	headline, _, _ := strings.Cut(h.runCommand(t, exitOK, "status"), "\n")
-	require.Contains(t, headline, ": degraded: ")
-	for _, value := range f.Text {
-		require.Contains(t, headline, value)
-	}
-}
-
 func TestARolloutWaitsForTheSources(t *testing.T) {
 	long(t)
 	h := newHost(t)
@@ -167,12 +151,6 @@ func TestARolloutPassesAFaultThatNoAgentCaused(t *testing.T) {
 	assert.Empty(t, h.awaitOnlyFindings(t, finding{Code: codes.PluginMissing, Text: []string{"tuning"}}).Blockers)
 	h.replace(t, flags...)
 	h.awaitPage(t, strictProbe, "200 OK")
-}
-
-// replace starts another agent as a rollout does, which leaves the status file.
-func (h *host) replace(t *testing.T, flags ...string) {
-	h.stop(t)
-	h.start(t, flags...)
 }
 
 func TestARolloutStopsAtDirectRoutesThatTheNetworkDrops(t *testing.T) {

@@ -1,22 +1,11 @@
 package agent_test
 
 import (
-	"net"
 	"testing"
 	"time"
 
 	"github.com/stretchr/testify/require"
 )
-
-// serveHostPort starts the agent, and a pod that listens behind the host port 8080.
-func serveHostPort(t *testing.T, h *host) (*pod, net.Listener) {
-	h.publish(t, nodeA())
-	h.startReady(t, h.pluginFlags(t)...)
-	p := h.newPod(t, "pod")
-	p.mapPort(8080, 80)
-	require.NoError(t, p.add(t))
-	return p, listen(t, p.ns, "tcp", ":80")
-}
 
 // awaitHostPort connects to the host port until it answers.
 func (h *host) awaitHostPort(t *testing.T) {

@@ -17,8 +17,6 @@ import (
 	"github.com/cnikit/cnikit/overlay/agent/internal/conflist"
 )
 
-const allVersions = `"0.4.0","1.0.0","1.1.0"`
-
 // editPlugins changes the conflist as a mesh's installer does: atomically, with sorted keys and its own mode.
 func (h *host) editPlugins(t *testing.T, edit func(plugins []any) []any) {
 	t.Helper()

@@ -20,14 +20,6 @@ func (r *gateRig) addGateway() (gateway, client *pod, site netip.Addr) {
 	return gateway, client, site
 }
 
-// runWithPolicies starts the agent, and waits until it enforces the policies.
-func (r *gateRig) runWithPolicies(flags ...string) {
-	r.run(append(flags, "-network-policy")...)
-	r.awaitConflistWith(r.t, `"gate"`)
-	r.awaitPage(r.t, "/metrics", "cnikit_policy_listed 1")
-	r.awaitStatus(r.t, policiesHold)
-}
-
 func TestAPodWithSpoofedPacketsIsNamed(t *testing.T) {
 	long(t)
 	r := newGateRig(t)

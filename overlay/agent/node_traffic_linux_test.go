@@ -184,10 +184,6 @@ func awaitNoWireGuard(t *testing.T, m *matrix, node int, _ bool) {
 	h.awaitNoFindings(t)
 }
 
-func (h *host) inventory(t *testing.T) string {
-	return h.do(t, "ip -o link", "ip route", "nft list tables")
-}
-
 // A journey takes both nodes through stages, one node after the other.
 type journey struct {
 	name        string
@@ -254,11 +250,4 @@ func (c cell) seenAs(a stage) netip.Addr {
 		return inFamily(c.source, "10.244.1.0", "fd00:1::")
 	}
 	return c.source
-}
-
-func inFamily(of netip.Addr, ipv4, ipv6 string) netip.Addr {
-	if of.Is4() {
-		return netip.MustParseAddr(ipv4)
-	}
-	return netip.MustParseAddr(ipv6)
 }

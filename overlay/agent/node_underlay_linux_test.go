@@ -8,7 +8,6 @@ import (
 
 	"github.com/stretchr/testify/require"
 
-	"github.com/cnikit/cnikit/cni/cnitest"
 	"github.com/cnikit/cnikit/internal/codes"
 	"github.com/cnikit/cnikit/internal/test/fakeapi"
 	"github.com/cnikit/cnikit/internal/test/testenv"
@@ -39,26 +38,6 @@ func TestPoliciesChooseAddressAndPath(t *testing.T) {
 			c.start(t, tc.flag).hosts[0].awaitOutput(t, tc.command, tc.shows, 1)
 			requireMTU(t, tc.mtu, c.pods...)
 		})
-	}
-}
-
-// requireMTU waits until packets of the size pass between all pods, and larger ones fail with an error.
-func requireMTU(t *testing.T, mtu int, pods ...*pod) {
-	t.Helper()
-	for _, p := range pods {
-		p.inside().awaitOutput(t, "ip link show eth0", fmt.Sprintf("mtu %d ", mtu), 1)
-		p.host.awaitStatus(t, func(r report) bool { return isSettled(r) && r.MTU == mtu })
-	}
-
-	for i, from := range pods {
-		for _, ip := range pods[(i+1)%len(pods)].ips {
-			from.reach(t, ip) // a single packet is lost if the first neighbor solicitations are
-			_, err := from.ns.Ping(t.Context(), cnitest.Ping{To: ip, Size: mtu, DontFragment: true, Timeout: patience})
-			require.NoError(t, err)
-			_, err = from.ns.Ping(t.Context(), cnitest.Ping{To: ip, Size: mtu + 1, DontFragment: true})
-			require.Error(t, err)
-			require.NotErrorIs(t, err, cnitest.ErrNoReply, "the packet has vanished")
-		}
 	}
 }
 

@@ -4,7 +4,6 @@ import (
 	"errors"
 	"net/netip"
 	"os"
-	"path/filepath"
 	"strings"
 	"testing"
 	"time"
@@ -18,14 +17,6 @@ import (
 	"github.com/cnikit/cnikit/internal/codes"
 	"github.com/cnikit/cnikit/overlay"
 )
-
-// setRPFilter sets the reverse path filter of an interface, "all" or "default".
-func (h *host) setRPFilter(t *testing.T, conf, value string) {
-	t.Helper()
-	require.NoError(t, h.ns.Do(func() error {
-		return os.WriteFile(filepath.Join("/proc/sys/net/ipv4/conf", conf, "rp_filter"), []byte(value), 0)
-	}))
-}
 
 // With a warning, answers do not arrive; without a warning, they do.
 func TestStrictReversePathFiltersAreReported(t *testing.T) {

@@ -20,33 +20,11 @@ import (
 
 // These tests combine the public parts as the author of a program would.
 
-// execute runs a command in this process.
-func execute(t *testing.T, c Config, args ...string) (code int, output string) {
-	var out strings.Builder
-	code = Execute(t.Context(), c, args, &out, &out)
-	return code, out.String()
-}
-
 // configureRun is the command run without the agent.
 func configureRun(t *testing.T, o *options) error {
 	p := o.program()
 	p.Commands[0].Run = func(ctx context.Context, f *cli.Flags) error { return o.configure(ctx, f, o.validateRun) }
 	return p.Dispatch(t.Context(), nil)
-}
-
-// imageWith returns a directory with plugins that answer only VERSION.
-func imageWith(t *testing.T, names ...string) string {
-	dir := t.TempDir()
-	for _, name := range names {
-		script := "#!/bin/sh\necho '{\"supportedVersions\": [\"1.0.0\"]}'\n"
-		require.NoError(t, os.WriteFile(filepath.Join(dir, name), []byte(script), 0o755))
-	}
-	return dir
-}
-
-func templateOf(plugin string) string {
-	return `{"cniVersion": "1.0.0", "cniVersions": ["1.0.0", "1.1.0"], "name": {{json .Name}},
-		"plugins": [` + plugin + `]}`
 }
 
 func TestInstallSeesWhatAFeatureConfigures(t *testing.T) {

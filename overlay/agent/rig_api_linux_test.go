@@ -110,6 +110,6 @@ func (s *apiServer) hang() { s.Behave(fakeapi.Behavior{Hangs: true}) }
 
 func (s *apiServer) resume() { s.Behave(fakeapi.Behavior{}) }
 
-func policiesHold(r report) bool { return r.Ready && r.Targets["policy rules"].Converged }
-
 func apiServerDown() finding { return finding{Code: codes.APIUnreachable, Subject: "nodes"} }
+
+const clusterPolicyCRD = "clusternetworkpolicies.policy.networking.k8s.io"

@@ -6,12 +6,12 @@ import (
 	"os"
 	"sync"
 	"testing"
+	"time"
 
 	"github.com/stretchr/testify/assert"
 	"github.com/stretchr/testify/require"
 
 	"github.com/cnikit/cnikit/cni/cnitest"
-	"github.com/cnikit/cnikit/internal/test/testenv"
 	"github.com/cnikit/cnikit/overlay"
 )
 
@@ -100,17 +100,54 @@ func requireNoLoss(t *testing.T, from, to *pod, event func()) {
 	answers()
 }
 
-// firstOrAll returns the first case, or all cases in a complete run.
-func firstOrAll[T any](t *testing.T, cases []T) []T {
-	if cnitest.Everything(t) {
-		return cases
+func newNode(name, addr, cidr4, cidr6 string) overlay.Node {
+	return overlay.Node{
+		Name: name, UID: "uid-" + name, Created: time.Date(2025, 1, 1, 0, 0, 0, 0, time.UTC),
+		PodCIDRs: []string{cidr4, cidr6}, Addresses: []string{addr},
 	}
-	return cases[:1]
 }
 
-// long declares a parallel test that only complete runs include.
-func long(t *testing.T) {
-	cnitest.Need(t)
-	testenv.Long(t)
-	t.Parallel()
+func nodeA() overlay.Node { return newNode("a", "192.0.2.1", "10.244.1.0/24", "fd00:1::/64") }
+
+func nodeB() overlay.Node { return newNode("b", "192.0.2.2", "10.244.2.0/24", "fd00:2::/64") }
+
+// recreatedNodeA returns node a after it was deleted and created again, with another identity and other
+// Pod CIDRs.
+func recreatedNodeA() overlay.Node {
+	n := newNode("a", "192.0.2.1", "10.244.7.0/24", "fd00:7::/64")
+	n.UID, n.Created = "uid-a-again", n.Created.Add(time.Hour)
+	return n
+}
+
+// absentNode returns a Node without a host.
+func absentNode(i int) overlay.Node {
+	return newNode(fmt.Sprint("n", i), fmt.Sprintf("172.16.%d.%d", i>>8, i&255), fmt.Sprintf("10.%d.%d.0/24", i>>8, i&255),
+		fmt.Sprintf("fd01:%x::/64", i))
+}
+
+func absentNodes(count int) (nodes []overlay.Node) {
+	for i := range count {
+		nodes = append(nodes, absentNode(i))
+	}
+	return nodes
+}
+
+// requireMTU waits until packets of the size pass between all pods, and larger ones fail with an error.
+func requireMTU(t *testing.T, mtu int, pods ...*pod) {
+	t.Helper()
+	for _, p := range pods {
+		p.inside().awaitOutput(t, "ip link show eth0", fmt.Sprintf("mtu %d ", mtu), 1)
+		p.host.awaitStatus(t, func(r report) bool { return isSettled(r) && r.MTU == mtu })
+	}
+
+	for i, from := range pods {
+		for _, ip := range pods[(i+1)%len(pods)].ips {
+			from.reach(t, ip) // a single packet is lost if the first neighbor solicitations are
+			_, err := from.ns.Ping(t.Context(), cnitest.Ping{To: ip, Size: mtu, DontFragment: true, Timeout: patience})
+			require.NoError(t, err)
+			_, err = from.ns.Ping(t.Context(), cnitest.Ping{To: ip, Size: mtu + 1, DontFragment: true})
+			require.Error(t, err)
+			require.NotErrorIs(t, err, cnitest.ErrNoReply, "the packet has vanished")
+		}
+	}
 }

@@ -2,12 +2,14 @@ package agent_test
 
 import (
 	"context"
+	"fmt"
 	"io"
 	"net"
 	"net/http"
 	"os/exec"
 	"regexp"
 	"slices"
+	"strconv"
 	"strings"
 	"testing"
 
@@ -162,4 +164,21 @@ func (h *host) do(t testing.TB, commands ...string) (all string) {
 		all += out
 	}
 	return all
+}
+
+const strictProbe = "/readyz/strict"
+
+// runScript runs one command for each line.
+func (h *host) runScript(t *testing.T, format string, args ...any) {
+	t.Helper()
+	for line := range strings.Lines(strings.TrimSpace(fmt.Sprintf(format, args...))) {
+		h.do(t, line)
+	}
+}
+
+// runInAgent runs a script in the mount namespace of the agent.
+func (h *host) runInAgent(t *testing.T, script string) {
+	out, err := h.ns.Command(t.Context(), cnitest.Tool(t, "nsenter"), "--mount",
+		"--target", strconv.Itoa(h.agent.Process.Pid), "sh", "-ec", script).CombinedOutput()
+	require.NoError(t, err, "%s", out)
 }

@@ -1,11 +1,9 @@
 package agent_test
 
 import (
-	"context"
 	"errors"
 	"fmt"
 	"io/fs"
-	"net/netip"
 	"os"
 	"path/filepath"
 	"slices"
@@ -16,11 +14,8 @@ import (
 
 	"github.com/stretchr/testify/require"
 
-	"github.com/cnikit/cnikit/cni/chain"
 	"github.com/cnikit/cnikit/cni/cnitest"
 	"github.com/cnikit/cnikit/cni/install"
-	"github.com/cnikit/cnikit/internal/disk"
-	"github.com/cnikit/cnikit/internal/flock"
 	"github.com/cnikit/cnikit/internal/test/rig"
 	"github.com/cnikit/cnikit/internal/test/testenv"
 	"github.com/cnikit/cnikit/overlay"
@@ -46,20 +41,9 @@ const (
 	loopbackType  = "loopback"
 )
 
-// plugins returns the executables that the agent installs by default.
-func plugins() []string { return []string{"cnikit-bridge", "cnikit-ipam", portmapType, "cnikit-ptp"} }
-
 func exists(path string) bool {
 	_, err := os.Lstat(path)
 	return err == nil
-}
-
-// pluginOf returns the value of -plugin for a test.
-func pluginOf(t testing.TB) string {
-	if strings.HasPrefix(t.Name(), "TestWithPTP/") {
-		return "ptp"
-	}
-	return "bridge"
 }
 
 // host is a node with the directories of an agent. Unlike the nodes of package overlaytest, it shares the test's
@@ -179,11 +163,6 @@ func (h *host) startReady(t testing.TB, flags ...string) {
 	h.awaitStatus(t, isReady)
 }
 
-// pluginFlags returns the flags with which the agent installs the plugins, and further flags.
-func (h *host) pluginFlags(t testing.TB, flags ...string) []string {
-	return slices.Concat([]string{"-bin-dir", h.path("bin"), "-executables", imageDir(t)}, flags)
-}
-
 // startWithLongTimeouts starts an agent that holds deletes back, and waits for another agent, for longer
 // than any test takes.
 func (h *host) startWithLongTimeouts(t testing.TB) {
@@ -206,67 +185,9 @@ func (h *host) stop(t testing.TB) { h.agent.Stop(t) }
 
 func (h *host) kill(t testing.TB) { h.agent.Kill(t) }
 
-// state returns the state of the host as text, without the link-local addresses and their routes,
-// because the kernel adds these with a delay.
-func (h *host) state(t testing.TB) cnitest.State {
-	t.Helper()
-	state, err := h.ns.State()
-	require.NoError(t, err)
-	return slices.DeleteFunc(state, func(line string) bool {
-		return strings.Contains(line, " fe80:") || strings.Contains(line, " ff00:")
-	})
-}
-
-func newNode(name, addr, cidr4, cidr6 string) overlay.Node {
-	return overlay.Node{
-		Name: name, UID: "uid-" + name, Created: time.Date(2025, 1, 1, 0, 0, 0, 0, time.UTC),
-		PodCIDRs: []string{cidr4, cidr6}, Addresses: []string{addr},
-	}
-}
-
-func nodeA() overlay.Node { return newNode("a", "192.0.2.1", "10.244.1.0/24", "fd00:1::/64") }
-func nodeB() overlay.Node { return newNode("b", "192.0.2.2", "10.244.2.0/24", "fd00:2::/64") }
-
 // publishText writes a topology file in place, as an editor might.
 func (h *host) publishText(t testing.TB, content string) {
 	require.NoError(t, install.WriteFile(h.path("topology.json"), install.File{Content: []byte(content)}))
-}
-
-// imageDir makes a directory with the plugins, as in an image. The paths may be links, because the
-// agent installs the content.
-func imageDir(t testing.TB) string {
-	dir, program := t.TempDir(), cnitest.Build(t, example+"cnikit-bridge")
-	for _, name := range plugins() {
-		require.NoError(t, os.Symlink(program, filepath.Join(dir, name)))
-	}
-	return dir
-}
-
-// callPlugins acts as the container runtime: fn gets a runner for the installed plugins, and the current conflist.
-func (h *host) callPlugins(t testing.TB, fn func(chain.Runner, *chain.List) error) error {
-	list, err := chain.LoadNetwork(h.path("net.d"), "cnikit")
-	require.NoError(t, err)
-	return fn(h.node.Runner(t, h.path("bin"), h.path("cache")), list)
-}
-
-// runtimeStatus returns the error of STATUS.
-func (h *host) runtimeStatus(t testing.TB) error {
-	return h.callPlugins(t, func(r chain.Runner, l *chain.List) error {
-		return r.Status(context.WithoutCancel(t.Context()), l)
-	})
-}
-
-// leases returns the reserved addresses of the host.
-func (h *host) leases(t testing.TB) []string {
-	entries, err := os.ReadDir(h.path("leases", "cnikit"))
-	require.NoError(t, err)
-	var taken []string
-	for _, e := range entries {
-		if _, err := netip.ParseAddr(e.Name()); err == nil {
-			taken = append(taken, e.Name())
-		}
-	}
-	return taken
 }
 
 func readText(t testing.TB, path string) string {
@@ -281,28 +202,6 @@ func (h *host) put(t testing.TB, path, content string) {
 	require.NoError(t, os.WriteFile(h.path(path), []byte(content), 0o600))
 }
 
-// putLease writes a lease under the lock, as host-local does. Otherwise the agent could index the file while it is
-// still empty, and a DEL would not find its owner for ten seconds.
-func (h *host) putLease(t testing.TB, network, ip, owner string) {
-	dir := filepath.Join("leases", network)
-	h.put(t, filepath.Join(dir, "lock"), "")
-	lock, err := flock.Lock(t.Context(), step, func() (*os.File, error) { return os.Open(h.path(dir, "lock")) })
-	require.NoError(t, err)
-	defer flock.Unlock(lock)
-
-	h.put(t, filepath.Join(dir, ip), owner)
-}
-
-// replaceExecutable acts as a foreign installer. It does not take the directory's lock, so the agent would delete a
-// temporary file of install.WriteFile as a leftover.
-func (h *host) replaceExecutable(t testing.TB, name, content string, mode os.FileMode) {
-	require.NoError(t, disk.Replace(h.path("bin", name), ".foreign-*", []byte(content), mode))
-}
-
-func (h *host) putConflist(t testing.TB, content string) {
-	require.NoError(t, install.WriteFile(h.conflist(), install.File{Content: []byte(content)}))
-}
-
 // restart replaces the agent, and waits until the new one has nothing left to do.
 func (h *host) restart(t testing.TB, flags ...string) report {
 	t.Helper()
@@ -310,4 +209,25 @@ func (h *host) restart(t testing.TB, flags ...string) report {
 	require.NoError(t, os.Remove(h.statusFile()))
 	h.start(t, flags...)
 	return h.awaitStatus(t, isSettled)
+}
+
+// replace starts another agent as a rollout does, which leaves the status file.
+func (h *host) replace(t *testing.T, flags ...string) {
+	h.stop(t)
+	h.start(t, flags...)
+}
+
+// long declares a parallel test that only complete runs include.
+func long(t *testing.T) {
+	cnitest.Need(t)
+	testenv.Long(t)
+	t.Parallel()
+}
+
+// firstOrAll returns the first case, or all cases in a complete run.
+func firstOrAll[T any](t *testing.T, cases []T) []T {
+	if cnitest.Everything(t) {
+		return cases
+	}
+	return cases[:1]
 }

@@ -312,3 +312,14 @@ func (c connection) exchange(limit time.Duration) (seen netip.Addr, err error) {
 	}
 	return c.ask(c.cell.String(), 4000, limit)
 }
+
+func (h *host) inventory(t *testing.T) string {
+	return h.do(t, "ip -o link", "ip route", "nft list tables")
+}
+
+func inFamily(of netip.Addr, ipv4, ipv6 string) netip.Addr {
+	if of.Is4() {
+		return netip.MustParseAddr(ipv4)
+	}
+	return netip.MustParseAddr(ipv6)
+}

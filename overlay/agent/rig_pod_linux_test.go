@@ -199,3 +199,16 @@ func deliver(t testing.TB, from, to *cnitest.Namespace, at netip.Addr, payload [
 	require.NoError(t, err)
 	return source.Addr().Unmap()
 }
+
+// vanish removes the interface of a pod without a DEL.
+func (p *pod) vanish(t *testing.T) { p.inside().do(t, "ip link del eth0") }
+
+// serveHostPort starts the agent, and a pod that listens behind the host port 8080.
+func serveHostPort(t *testing.T, h *host) (*pod, net.Listener) {
+	h.publish(t, nodeA())
+	h.startReady(t, h.pluginFlags(t)...)
+	p := h.newPod(t, "pod")
+	p.mapPort(8080, 80)
+	require.NoError(t, p.add(t))
+	return p, listen(t, p.ns, "tcp", ":80")
+}

@@ -8,6 +8,7 @@ import (
 	"slices"
 	"strings"
 	"testing"
+	"time"
 
 	"github.com/stretchr/testify/assert"
 	"github.com/stretchr/testify/require"
@@ -183,4 +184,30 @@ func (r checkReport) of(level, topic string) reconcile.Findings {
 func (r checkReport) require(t testing.TB, level, topic string, f finding) {
 	t.Helper()
 	require.True(t, f.in(r.of(level, topic)), "want %s %s %+v in %#v", level, topic, f, r.Results)
+}
+
+// awaitCleanCheck repeats the command check until it does not find a fault.
+func (h *host) awaitCleanCheck(t *testing.T) {
+	t.Helper()
+	for began := time.Now(); ; time.Sleep(10 * step) {
+		out, err := h.ns.Command(t.Context(), agentProgram(t), "check", "-status-file", h.statusFile()).CombinedOutput()
+		if err == nil {
+			return
+		}
+		require.Less(t, time.Since(began), patience, "%s", out)
+	}
+}
+
+// awaitBlocker waits until the strict probe fails because of the finding, and requires that the node stays ready.
+func (h *host) awaitBlocker(t *testing.T, f finding) {
+	t.Helper()
+	h.awaitPage(t, "/readyz", "200 OK")
+	h.awaitStatus(t, func(r report) bool { return f.in(findingsAt(r.Findings, "blocker")) })
+	h.awaitPage(t, strictProbe, append([]string{"503 "}, f.Text...)...)
+	h.awaitSocket(t)
+	headline, _, _ := strings.Cut(h.runCommand(t, exitOK, "status"), "\n")
+	require.Contains(t, headline, ": degraded: ")
+	for _, value := range f.Text {
+		require.Contains(t, headline, value)
+	}
 }

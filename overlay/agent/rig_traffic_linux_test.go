@@ -201,8 +201,50 @@ const kubeProxy = `table inet proxy {
 	chain forward { type filter hook forward priority 0; ct state invalid drop; }
 }`
 
-func (h *host) loadRules(t *testing.T, format string, args ...any) {
+// A stream is a TCP connection whose two ends the test holds.
+type stream struct{ client, server net.Conn }
+
+// connect dials an address that leads to port 8080 of a pod.
+func connect(t *testing.T, from, to *pod, at string) (s stream) {
 	t.Helper()
-	h.put(t, "rules.nft", fmt.Sprintf(format, args...)+"\n")
-	h.do(t, "nft -f "+h.path("rules.nft"))
+	listener := listen(t, to.ns, "tcp4", ":8080")
+	defer listener.Close()
+	require.NoError(t, from.ns.Do(func() (err error) {
+		if s.client, err = net.DialTimeout("tcp", at, patience); err == nil {
+			s.server, err = listener.Accept()
+		}
+		return err
+	}))
+	t.Cleanup(func() { _, _ = s.client.Close(), s.server.Close() })
+	return s
+}
+
+func (p *pod) endpoint() string { return netip.AddrPortFrom(p.ips[0], 8080).String() }
+
+func (s stream) roundTrip(t *testing.T, n int) {
+	t.Helper()
+	for range n {
+		require.NoError(t, transfer(s.client, s.server, 1, patience))
+		require.NoError(t, transfer(s.server, s.client, 1, patience))
+	}
+}
+
+func transfer(from, to net.Conn, size int, limit time.Duration) error {
+	go func() { _, _ = from.Write(make([]byte, size)) }() // the reader reports a failure
+	_ = to.SetReadDeadline(time.Now().Add(limit))
+	_, err := io.CopyN(io.Discard, to, int64(size))
+	return err
+}
+
+// requireTooLarge requires that the sender of a packet learns of a smaller MTU, and lets it forget that again.
+func requireTooLarge(t *testing.T, from, to *pod, size int) {
+	t.Helper()
+	sender := from.inside()
+	for _, ip := range to.ips {
+		_, err := from.ns.Ping(t.Context(), cnitest.Ping{To: ip, Size: size, DontFragment: true})
+		require.Error(t, err)
+		sender.awaitOutput(t, "ip route get "+ip.String(), " mtu ", 1)
+	}
+	sender.do(t, "ip -4 route flush cache")
+	sender.do(t, "ip -6 route flush cache")
 }
