@@ -16,11 +16,100 @@ import (
 
 	"github.com/cnikit/cnikit/cni/cnitest"
 	"github.com/cnikit/cnikit/cni/install"
+	"github.com/cnikit/cnikit/internal/codes"
 	"github.com/cnikit/cnikit/internal/test/rig"
 	"github.com/cnikit/cnikit/internal/test/testenv"
 	"github.com/cnikit/cnikit/overlay"
 	"github.com/cnikit/cnikit/overlay/file"
 )
+
+// This is the rig of the node_*_test.go files. A host is a network namespace with a temporary directory, in which a
+// test runs the real cnikit-agent of examples/bridge-vxlan. Everything is removed when the test ends, and a failed
+// test prints the agent's log.
+//
+// To test a finding, copy the model test below into the node_ file of its topic, and run it as root:
+//
+//	go test ./overlay/agent -v -run TestAConflictingRouteIsReported
+//
+// If it is skipped, the output says what the machine lacks; most tests need br_netfilter. A test that takes seconds
+// starts with long(t) instead of t.Parallel(), and then runs only with CNIKIT_SCALE=1.
+//
+// # Set up
+//
+// newHost returns the host of node a, with 192.0.2.1/24 on eth0, MTU 1500 and no default route. Its arguments are the
+// nodes in the topology file. nodeA has the Pod CIDRs 10.244.1.0/24 and fd00:1::/64. nodeB has 192.0.2.2,
+// 10.244.2.0/24 and fd00:2::/64, and needs no host. The tunnel is cnikit.5000, and the first pod creates cni0.
+//
+//	h.startReady(t, flags...)                  // start the agent; h.start doesn't wait until the node is ready
+//	h.startReady(t, h.pluginFlags(t)...)       // also install the plugins, which h.addPod(t, "web") needs
+//	h.startOn(t, newAPIServer(t, h, nodeA()))  // read the nodes from a fake Kubernetes API
+//	c := newCluster(t, 2).start(t)             // c.hosts have agents, and c.pods reach each other
+//
+// # Cause a fault
+//
+//	h.do(t, "ip link set eth0 down")       // run a command on the host, without a shell
+//	h.put(t, "net.d/05-other.conf", "{}")  // write the file h.path(...); the agent uses net.d, bin and leases
+//	h.publish(t, nodeA())                  // replace the topology
+//
+// The periodic resync is off, so that it cannot hide a missed event. If the agent doesn't notice your fault, it may
+// get no event for it: start it with "-resync=50ms".
+//
+// # Expect a finding
+//
+// Describe it with a code from internal/codes. Add its Subject, or values in its Text, but no sentences: TestWording
+// covers those. To learn the subject and level, search for the code's constant; no level usually means a warning.
+//
+//	h.awaitFinding(t, f), h.awaitNoFinding(t, f)        // a warning or advisory, while the node is ready
+//	h.awaitOnlyFindings(t, f, g), h.awaitNoFindings(t)  // the complete list of these
+//	h.awaitNote(t, f), h.awaitNoNote(t, f)              // a note
+//	h.awaitBlocker(t, f)                                // it stops a rollout
+//	h.awaitNotReady(t, f)                               // it is why the node is not ready
+//	h.awaitStatus(t, func(r report) bool { ... })       // anything else in the status file
+//
+// Each of these polls for up to a minute, and then prints the status with all findings. Tests need not sleep.
+//
+// # More helpers
+//
+// A helper stays beside its test until a second file needs it. Then it moves to rig_TOPIC_linux_test.go:
+//
+//	host       create a host; start, stop and restart its agent
+//	status     findings, the status file and the results of check
+//	await      wait for files, log lines, routes and the output of commands
+//	command    run the agent's commands and other programs; fetch metrics and probes
+//	kernel     read and change the host's links, sysctls and rules
+//	plugins    executables, conflist templates and leases
+//	pod        add, check and delete pods; ping
+//	cluster    nodes, and several hosts on one link
+//	api        the fake Kubernetes API
+//	traffic    TCP streams, echo servers and packet capture
+//	matrix     the clients and servers of TestTraffic
+//	release    upgrade from earlier commits
+//	policy     a node with NetworkPolicies
+//	extension  eBPF extensions and foreign programs
+//	wireguard  clusters that encrypt, and their keys
+//	flannel    clusters that migrate from flannel
+//	custom     a separate rig in package agent, for tests with their own backend or feature
+
+// This is the model for a test of a finding.
+func TestAConflictingRouteIsReported(t *testing.T) {
+	t.Parallel()
+	h := newHost(t, nodeA(), nodeB())
+	h.startReady(t)
+	h.awaitNoFindings(t)
+
+	// Another program takes over half of node b's Pod CIDR.
+	h.do(t, "ip route add 10.244.2.0/25 dev eth0")
+	conflict := finding{Code: codes.ConflictingRoute, Subject: "10.244.2.0/25", Text: []string{"eth0"}}
+	h.awaitFinding(t, conflict)
+
+	// The check command reports it too, under the topic "routes".
+	h.awaitSocket(t)
+	h.check(t, exitFindings).require(t, "fail", "routes", conflict)
+
+	// The finding goes away with its cause.
+	h.do(t, "ip route del 10.244.2.0/25")
+	h.awaitNoFinding(t, conflict)
+}
 
 // patience is the time limit for events that take milliseconds on an idle machine, or a second
 // until the next request to an API server.
