@@ -8,12 +8,31 @@ import (
 	"path/filepath"
 
 	"github.com/cnikit/cnikit/overlay/agent"
+	"github.com/cnikit/cnikit/overlay/agent/kube"
+	"github.com/cnikit/cnikit/overlay/agent/policies"
 	"github.com/cnikit/cnikit/overlay/vxlan"
 	"github.com/cnikit/cnikit/reconcile"
 )
 
+// This is the main function of a node agent for Kubernetes. It connects the nodes with VXLAN, enforces NetworkPolicies,
+// and installs the CNI plugins that lie next to its executable.
+func ExampleMain() {
+	backend, err := vxlan.New(vxlan.Config{})
+	if err != nil {
+		panic(err)
+	}
+
+	cluster := &kube.Cluster{}
+	agent.Main(agent.Config{
+		Program:     "my-agent",
+		Backend:     backend,
+		Executables: agent.Executables{Dir: "/opt/cni/bin"},
+		Features:    []agent.Feature{cluster.Feature(), policies.Feature(cluster, policies.Options{})},
+	})
+}
+
 // A feature adds a flag, and a finding that depends on it. A program passes such a configuration to [agent.Main].
-func Example() {
+func ExampleFeature() {
 	var license string
 	licensed := agent.Feature{
 		Name:  "license",
@@ -36,6 +55,7 @@ func Example() {
 			return agent.Hooks{Findings: findings, Files: map[string]func(){license: n.Refresh}}, nil
 		},
 	}
+
 	backend, err := vxlan.New(vxlan.Config{})
 	if err != nil {
 		panic(err)
