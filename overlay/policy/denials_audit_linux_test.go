@@ -40,8 +40,8 @@ func TestAuditedPacketsAreCountedLoggedAndPass(t *testing.T) {
 	r.reach(true, addressesOf(outside), addressesOf(db), closedPort)
 	r.reach(true, addressesOf(db), addressesOf(outside), closedPort)
 	r.reach(true, addressesOf(db), gatewaysOf(db), closedPort)
-	r.anonymous(web, db, true)
-	r.anonymous(db, web, true)
+	r.requireLinkTrafficPasses(web, db)
+	r.requireLinkTrafficPasses(db, web)
 }
 
 func TestAuditDoesNotOpenAnotherNamespace(t *testing.T) {
@@ -50,13 +50,13 @@ func TestAuditDoesNotOpenAnotherNamespace(t *testing.T) {
 	r.enforce(c)
 	r.reach(false, addressesOf(db), addressesOf(other), dbPort)
 	r.reach(false, addressesOf(other), addressesOf(db), dbPort)
-	r.anonymous(db, other, false)
+	r.requireLinkTrafficDropped(db, other)
 	require.NotEmpty(t, r.read().Sets[enforcedBridges].Keys)
 
 	r.restart(auditingAll)
 	r.enforce(c)
 	r.require(connections(TCP, UDP), func(connection) bool { return true })
-	r.anonymous(db, other, true)
+	r.requireLinkTrafficPasses(db, other)
 	require.Empty(t, r.read().Sets[enforcedBridges].Keys)
 }
 
@@ -135,7 +135,7 @@ func TestOnlyTheAuditOfTheClusterLiftsTheTierAdmin(t *testing.T) {
 	r.reach(false, addressesOf(outside), addressesOf(db), closedPort)
 	r.reach(true, addressesOf(outside), addressesOf(db), dbPort)
 	r.reach(true, addressesOf(outside), addressesOf(web), closedPort)
-	r.anonymous(web, db, false)
+	r.requireLinkTrafficDropped(web, db)
 	require.Eventually(t, func() bool { return r.inKernel("denied_ingress/x") > 0 }, patience, silence)
 	standing, _ := r.Standing(addressesOf(db)[0])
 	require.False(t, standing.Audited)

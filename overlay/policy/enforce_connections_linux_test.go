@@ -220,8 +220,20 @@ func (r *testNode) receives(from, at netip.Addr, group string, want bool) {
 	require.Equal(r, want, arrived, "%v > %s at %v", from, group, at)
 }
 
-// anonymous requires an outcome for all packets between two hosts that do not have the addresses of both.
-func (r *testNode) anonymous(from, to int, want bool) {
+// requireLinkTrafficPasses requires that broadcast, multicast and link-local packets get from one host to another.
+// None of these packets carries the pod IPs of both.
+func (r *testNode) requireLinkTrafficPasses(from, to int) {
+	r.Helper()
+	r.requireLinkTraffic(from, to, true)
+}
+
+// requireLinkTrafficDropped requires that no broadcast, multicast or link-local packet gets from one host to another.
+func (r *testNode) requireLinkTrafficDropped(from, to int) {
+	r.Helper()
+	r.requireLinkTraffic(from, to, false)
+}
+
+func (r *testNode) requireLinkTraffic(from, to int, want bool) {
 	r.Helper()
 	v4, v6 := addressesOf(from)[0], addressesOf(from)[1]
 	for _, group := range []string{"10.0.1.255", "255.255.255.255", "224.0.0.1"} {
@@ -240,13 +252,13 @@ func TestOnlyIsolatedPodsLoseMulticast(t *testing.T) {
 	gone.Name, gone.Addresses = "gone", []netip.Addr{netip.MustParseAddr("10.0.1.99")}
 	c.Pods = append(c.Pods, gone)
 	r.enforce(c)
-	r.anonymous(web, other, true)
-	r.anonymous(other, db, false)
-	r.anonymous(db, other, false)
+	r.requireLinkTrafficPasses(web, other)
+	r.requireLinkTrafficDropped(other, db)
+	r.requireLinkTrafficDropped(db, other)
 
 	c.Policies[0].Egress, c.Policies[0].Ingress = nil, &Isolation{}
 	r.enforce(c)
-	r.anonymous(db, other, true)
+	r.requireLinkTrafficPasses(db, other)
 	c.Policies[0].Ingress = &Isolation{[]Rule{{}}}
 	r.enforce(c)
 	r.receives(addressesOf(other)[0], addressesOf(db)[0], "224.0.0.1", true)
@@ -308,7 +320,7 @@ func TestWholeBridgeCanBeClosed(t *testing.T) {
 		r.must(r.kernel.bridgeTable.Do((*nft.Conn).Remove))
 		return w.Update(nft.Table{}, withSets(r.want.Table, r.kernel.withoutPorts(r.kernel.isolatedPorts).sets()))
 	}))
-	r.anonymous(other, db, false)
+	r.requireLinkTrafficDropped(other, db)
 	r.reach(true, addressesOf(web), addressesOf(db), dbPort)
 	r.reach(false, addressesOf(other), addressesOf(db), dbPort)
 }
@@ -392,8 +404,8 @@ func TestSavedPortRulesMeanTheSame(t *testing.T) {
 	r.enforce(shop())
 	r.stop()
 	r.run("nft", "flush ruleset\n"+r.run("nft", "list ruleset"))
-	r.anonymous(web, other, true)
-	r.anonymous(other, db, false)
+	r.requireLinkTrafficPasses(web, other)
+	r.requireLinkTrafficDropped(other, db)
 	for host, allowed := range map[int]bool{db: false, web: true} {
 		r.receives(linkLocalOf(host), gatewaysOf(host)[0], "fe80::1", allowed)
 	}

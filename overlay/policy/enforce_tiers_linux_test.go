@@ -135,9 +135,9 @@ func TestDenyKeepsTheExemptions(t *testing.T) {
 	service := []netip.Addr{netip.MustParseAddr("10.96.0.1")}
 	r.reach(true, addressesOf(db), service, 80)
 	r.reach(false, addressesOf(web), service, 80)
-	r.anonymous(web, other, true)
-	r.anonymous(other, db, false)
-	r.anonymous(db, other, false)
+	r.requireLinkTrafficPasses(web, other)
+	r.requireLinkTrafficDropped(other, db)
+	r.requireLinkTrafficDropped(db, other)
 
 	r.enforce(c)
 	r.requireFlows(open, true)
