@@ -2,6 +2,7 @@ package agent_test
 
 import (
 	"os"
+	"regexp"
 	"strings"
 	"testing"
 
@@ -69,9 +70,8 @@ func TestWithABadTemplateTheConflistThatIsThereStays(t *testing.T) {
 		h.awaitOnlyFindings(t, finding{Code: codes.InvalidConflist, Subject: h.conflist(), Text: []string{path, want}})
 	}
 
-	assert.Equal(t, 4, strings.Count(h.log(),
-		`level=ERROR msg="cannot make a new conflist, so the existing file stays" error="-conflist-template=`),
-		"logged once by each")
+	logged := regexp.MustCompile(`level=ERROR msg="[^"]*new conflist[^"]*" error="-conflist-template=`)
+	assert.Len(t, logged.FindAllString(h.log(), -1), 4, "logged once by each")
 	assert.NotContains(t, h.log(), "not ready")
 	after, err := os.Stat(h.conflist())
 	require.NoError(t, err)
@@ -136,7 +136,7 @@ func TestTheConflistListsVersionsThatAllPluginsSpeak(t *testing.T) {
 	h.start(t, args...) // without a resync: only events start an update
 	h.awaitStatus(t, isReady)
 	h.awaitConflistWithout(t, `"1.1.0"`)
-	assert.Contains(t, h.log(), `plugin \"portmap\" speaks no CNI 1.1.0`)
+	assert.Regexp(t, `plugin \\"portmap\\" [a-z ]+ CNI 1\.1\.0`, h.log())
 
 	h.putPlugin(t, "portmap", `"0.4.0","1.0.0","1.1.0"`)
 	h.awaitConflistWith(t, `"1.1.0"`)

@@ -43,7 +43,7 @@ func TestDamageIsRepairedOrReported(t *testing.T) {
 		{"nft flush ruleset", repaired, ""},
 		{"ipv4/ip_forward=0", repaired, ""},
 		{"ipv4/conf/all/rp_filter=1; ipv4/conf/cnikit.5000/rp_filter=1", repaired, "ipv4/conf/all/rp_filter=0"},
-		{"ip route add 10.244.2.0/25 dev other", "not of this network", "ip route del 10.244.2.0/25"},
+		{"ip route add 10.244.2.0/25 dev other", "code=" + codes.ConflictingRoute, "ip route del 10.244.2.0/25"},
 		{"ip route add 10.244.2.0/24 dev other table 7; ip rule add lookup 7", "table 7", "ip rule del lookup 7"},
 		{"ip link set eth0 mtu 1400", repaired, "ip link set eth0 mtu 1500"},
 		{"ip addr del 192.0.2.1/24 dev eth0", "has the address", "ip addr add 192.0.2.1/24 dev eth0"},

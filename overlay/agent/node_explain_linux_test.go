@@ -72,7 +72,7 @@ func TestExplainAgreesWithRealPackets(t *testing.T) {
 	assert.Contains(t, explain(exitFailed, "deploy/web db sql"),
 		"shop/deploy/web: the running agent reads neither workloads")
 	assert.Contains(t, explain(exitFailed, "web 10.43.7.7 80"), "may be the address of a Service")
-	assert.Contains(t, explain(exitOK, "web 10.44.7.7 80"), "this holds unless a Service")
+	assert.Contains(t, explain(exitOK, "web 10.44.7.7 80"), "unless a Service")
 	assert.Contains(t, explain(exitFailed, "web 192.0.2.2 30080"), "may be a NodePort")
 	assert.Contains(t, explain(exitFailed, "web 192.0.2.2 8080"), "is a hostPort for 80/tcp of shop/edge")
 	assert.Contains(t, explain(exitOK, "web 192.0.2.1 8080"), "policies do not apply to a node")

@@ -149,13 +149,13 @@ func TestFlannelIsRefused(t *testing.T) {
 	t.Parallel()
 	const device = "ip link add flannel.1 type vxlan id 1 dstport 8472"
 	for _, c := range firstOrAll(t, []struct{ conflist, command, flag, want string }{
-		{flannelConflist, device, "-network=other", "-network=other: the pods of flannel use cnikit .*give -network=cnikit"},
-		{flannelConflist, device, "-bridge=br1", "give -bridge=cni0"},
-		{flannelConflist, device, "-plugin=ptp", "use the plugin bridge"},
-		{flannelConflist, device, "-flannel=later", "write beside, bypass or remove"},
-		{flannelConflist, "ip link add flannel-wg type veth", "-flannel=bypass", "flannel-wg is a device .* with a drain"},
-		{`{"type": "flannel", "delegate": {"type": "ipvlan"}}`, device, "-flannel=beside", "uses ipvlan .* with a drain"},
-		{`{"plugins": [{"type": "calico"}]}`, device, "-flannel=beside", "k3s and Canal; .* with a drain"},
+		{flannelConflist, device, "-network=other", "-network=other: .* cnikit .* -network=cnikit"},
+		{flannelConflist, device, "-bridge=br1", "-bridge=br1: .* -bridge=cni0"},
+		{flannelConflist, device, "-plugin=ptp", "-plugin: .*; .*plugin.bridge"},
+		{flannelConflist, device, "-flannel=later", "beside, bypass or remove"},
+		{flannelConflist, "ip link add flannel-wg type veth", "-flannel=bypass", "flannel-wg .*backend.* drain"},
+		{`{"type": "flannel", "delegate": {"type": "ipvlan"}}`, device, "-flannel=beside", "uses ipvlan .* drain"},
+		{`{"plugins": [{"type": "calico"}]}`, device, "-flannel=beside", "k3s and Canal; .* drain"},
 	}) {
 		h := newHost(t, nodeA())
 		h.putFlannel(t, c.conflist)

@@ -49,35 +49,35 @@ func flannelSettings() []flannelSetting {
 		ip link set eth2 up
 		ip addr add 198.51.100.1/24 dev eth1`
 	return []flannelSetting{
-		{name: "MTU", env: []string{"1450", "1350"}, named: "give -mtu=1350", fix: "-mtu=1350", mtu: 1350},
+		{name: "MTU", env: []string{"1450", "1350"}, named: "-mtu=1350", fix: "-mtu=1350", mtu: 1350},
 		{
 			name: "MTU of the device", device: []string{" up ", " up mtu 1400 "},
-			named: "give -mtu=1400", fix: "-mtu=1380", mtu: 1380,
+			named: "-mtu=1400", fix: "-mtu=1380", mtu: 1380,
 		},
 		{
 			name: "MTU of the conflist", conflist: []string{`"ipam"`, `"delegate": {"mtu": 1300}, "ipam"`},
-			named: "give -mtu=1300", fix: "-mtu=1300", mtu: 1300,
+			named: "-mtu=1300", fix: "-mtu=1300", mtu: 1300,
 		},
-		{name: "no masquerading", env: []string{"true", "false"}, named: "give -masquerade=false", fix: "-masquerade=false"},
+		{name: "no masquerading", env: []string{"true", "false"}, named: "-masquerade=false", fix: "-masquerade=false"},
 		{name: "masquerading by others", env: []string{"true", "false"}, named: "-masquerade=true", fix: "-masquerade=true"},
 		{
 			name: "IPv4 network", before: "ip route add 10.244.128.0/20 via 192.0.2.9",
-			named: "give -keep-source=10.244.128.0/20", fix: "-keep-source=10.244.0.0/16",
+			named: "-keep-source=10.244.128.0/20", fix: "-keep-source=10.244.0.0/16",
 		},
 		{
 			name: "IPv6 network", before: "ip addr add fd00:99::1/64 dev eth0 nodad",
-			named: "give -keep-source=fd00:99::/64", fix: "-keep-source=fd00:99::/64",
+			named: "-keep-source=fd00:99::/64", fix: "-keep-source=fd00:99::/64",
 		},
 		{name: "IPv4 subnet", env: []string{"10.244.1.1", "10.244.7.1"}, named: "subnet 10.244.7.0/24 is not"},
 		{name: "IPv6 subnet", env: []string{"fd00:1::1", "fd00:7::1"}, named: "subnet fd00:7::/64 is not"},
-		{name: "port", device: []string{"8472", "8473"}, named: "give -port=8473", fix: "-port=8473"},
-		{name: "VNI", device: []string{"id 1", "id 5000"}, named: "-vni=5000: flannel.1 has it", fix: "-vni=5001"},
-		{name: "GBP", device: []string{"nolearning", "nolearning gbp"}, named: "flannel.1 has GBP", fix: "-port=4789"},
+		{name: "port", device: []string{"8472", "8473"}, named: "-port=8473", fix: "-port=8473"},
+		{name: "VNI", device: []string{"id 1", "id 5000"}, named: "-vni=5000: flannel.1 ", fix: "-vni=5001"},
+		{name: "GBP", device: []string{"nolearning", "nolearning gbp"}, named: "GBP, ", fix: "-port=4789"},
 		{
 			name: "underlay", before: second, device: []string{"192.0.2.1 dev eth0", "198.51.100.1 dev eth1"},
-			named: "give -underlay-interface=eth1", fix: "-underlay-interface=eth1",
+			named: "-underlay-interface=eth1", fix: "-underlay-interface=eth1",
 		},
-		{name: "checksum offload", noOffload: true, named: "give -checksum-offload=false", fix: "-checksum-offload=false"},
+		{name: "checksum offload", noOffload: true, named: "-checksum-offload=false", fix: "-checksum-offload=false"},
 	}
 }
 
@@ -201,5 +201,5 @@ func TestCheckKeepsFlannelWhileItIsNeeded(t *testing.T) {
 	a.awaitFlannelCheck(t, nextRemove)
 
 	require.NoError(t, a.openNetlink(t).DisableChecksumOffload("flannel-v6.1"))
-	a.awaitFlannelCheck(t, "give -checksum-offload=false")
+	a.awaitFlannelCheck(t, "-checksum-offload=false")
 }

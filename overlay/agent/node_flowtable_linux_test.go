@@ -60,7 +60,7 @@ func TestFlowtableIsOptional(t *testing.T) {
 
 	old := regexp.MustCompile(`^6\.(\d|1[0-5])\.`).MatchString(h.do(t, "uname -r"))
 	require.Equal(t, old,
-		strings.Contains(h.runCommand(t, exitOK, "check", "-host-root", h.dir), "boots without its firewall"))
+		strings.Contains(h.runCommand(t, exitOK, "check", "-host-root", h.dir), codes.FlowtableInRuleset))
 
 	h.restart(t, "-flowtable", "-flannel=beside")
 	h.awaitOutput(t, "nft list tables", flowtableName, 0)

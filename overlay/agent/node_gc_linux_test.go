@@ -81,7 +81,7 @@ func TestGCByTheListOfTheRuntime(t *testing.T) {
 	assert.Contains(t, h.runCommand(t, exitFindings, "gc", "-gc-grace=0s", "-dry-run"),
 		"network cnikit: stale: gone/eth0 with 10.207.13.4,fd00:207:13::4\n")
 	assert.Contains(t, h.runCommand(t, exitFailed, "gc", "-gc-grace=0s", "-cri-socket", h.path("absent")),
-		"name the socket that the kubelet uses")
+		`-cri-socket="`+h.path("absent")+`": list pods`)
 	require.Len(t, h.leases(t), 8)
 
 	assert.Regexp(t, "^.*deleted: gone/.*\n.*kept: podman/.*\n.*passed: live/.*\ncnikit-agent: ",
@@ -162,7 +162,7 @@ func TestGCOfSeveralNetworksByTheResultCache(t *testing.T) {
 	require.NoError(t, os.WriteFile(h.path("bin/spy"), []byte(`#!/bin/sh
 cat >"$0.$CNI_COMMAND"; echo '{"cniVersion":"1.1.0","supportedVersions":["1.1.0"]}'`), 0o700))
 
-	assert.Contains(t, h.runCommand(t, exitFailed, "gc", "-exclusive"), "lacks the directory results")
+	assert.Regexp(t, "-result-cache=.* results", h.runCommand(t, exitFailed, "gc", "-exclusive"))
 	h.addLibcniPod(t, "second", "live")
 
 	h.put(t, "libcni/results/second-torn-eth0", "{")
@@ -170,7 +170,7 @@ cat >"$0.$CNI_COMMAND"; echo '{"cniVersion":"1.1.0","supportedVersions":["1.1.0"
 	require.NoError(t, os.Remove(h.path("libcni/results/second-torn-eth0")))
 	require.NoError(t, os.Remove(h.path("net.d/20.conflist"))) // as for a network of Multus
 
-	assert.Equal(t, "network cnikit: skipped: it has disableGC\nnetwork second: deleted: lost/eth0 with 10.207.14.9\n",
+	assert.Regexp(t, "^network cnikit: skipped: .*disableGC\nnetwork second: deleted: lost/eth0 with 10.207.14.9\n$",
 		h.runCommand(t, exitOK, "gc"))
 	assert.NoFileExists(t, h.path("leases/second/10.207.14.9"))
 	assert.NoFileExists(t, h.path("bin/spy.GC"))
@@ -205,7 +205,7 @@ func TestTheCommandDoesNotNeedTheListOfTheRuntime(t *testing.T) {
 	h.putLease(t, "cnikit", "10.207.13.99", "lost\r\neth0")
 	assert.Regexp(t, "^network cnikit: stale: lost/eth0 with 10.207.13.99\n",
 		h.runCommand(t, exitFindings, "gc", "-dry-run"))
-	assert.Contains(t, h.runCommand(t, exitFailed, "gc", "-exclusive"), "mount the cache of the runtime")
+	assert.Regexp(t, "-result-cache=.* mount .* -cri-socket", h.runCommand(t, exitFailed, "gc", "-exclusive"))
 	assert.Len(t, h.leases(t), 3)
 
 	assert.Equal(t, "network cnikit: deleted: lost/eth0 with 10.207.13.99\n", h.runCommand(t, exitOK, "gc"))

@@ -160,7 +160,7 @@ func TestMisspelledEntrypointIsReported(t *testing.T) {
 	h.awaitStatus(t, func(r report) bool {
 		return finding{Code: codes.ExtensionIdle, Subject: "guard"}.in(findingsAt(r.Findings, "advisory"))
 	})
-	require.Contains(t, h.runCommand(t, exitOK, "status"), "does not hook anything")
+	require.Contains(t, h.runCommand(t, exitOK, "status"), "["+codes.ExtensionIdle+"]")
 }
 
 func TestStatusListsHooks(t *testing.T) {

@@ -8,6 +8,8 @@ import (
 
 	"github.com/stretchr/testify/assert"
 	"github.com/stretchr/testify/require"
+
+	"github.com/cnikit/cnikit/internal/codes"
 )
 
 func TestTheAgentAnswers(t *testing.T) {
@@ -17,7 +19,7 @@ func TestTheAgentAnswers(t *testing.T) {
 	h.start(t, "-log-format", "json", "-conflist-template", h.path("absent"))
 	h.awaitLog(t, "address already in use", 1)
 	h.awaitSocket(t)
-	assert.Regexp(t, "(?s)node a: not ready: .*another program has the port", h.runCommand(t, exitFindings, "status"))
+	assert.Regexp(t, "(?s)node a: not ready: .*"+codes.HTTPPortBusy, h.runCommand(t, exitFindings, "status"))
 
 	require.NoError(t, busy.Close())
 	h.awaitPage(t, "/healthz", "200 OK")

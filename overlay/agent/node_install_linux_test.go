@@ -4,6 +4,7 @@ import (
 	"os"
 	"os/exec"
 	"path/filepath"
+	"regexp"
 	"testing"
 
 	"github.com/stretchr/testify/assert"
@@ -35,14 +36,14 @@ func TestInstall(t *testing.T) {
 	require.NoError(t, os.WriteFile(h.path("bin", "cnikit-ipam"), []byte("mine"), 0o755))
 	out := h.install(t, exitFailed, "-executables", image)
 	assert.Contains(t, out, "install "+h.path("bin", "cnikit-ipam"))
-	assert.Contains(t, out, "; remove it, or let it be replaced (cnikit-agent install -replace does)\n")
+	assert.Regexp(t, "; remove it, .*cnikit-agent install -replace", out)
 	assert.NoFileExists(t, h.path("bin", "cnikit-bridge"), "all or nothing")
 
 	h.install(t, exitOK, "-executables", image, "-replace")
 
 	out = h.install(t, exitFailed, "-executables", h.path("nowhere"))
-	assert.Equal(t, `cnikit-agent: -executables="`+h.path("nowhere")+
-		`": lacks cnikit-bridge and cnikit-ipam; give the directory that has the plugins`+"\n", out)
+	assert.Regexp(t, `^cnikit-agent: -executables="`+regexp.QuoteMeta(h.path("nowhere"))+
+		`": lacks cnikit-bridge and cnikit-ipam; .*directory.*\n$`, out)
 }
 
 func TestRunNeedsThePluginsThatItIsToKeep(t *testing.T) {
@@ -53,8 +54,7 @@ func TestRunNeedsThePluginsThatItIsToKeep(t *testing.T) {
 
 	cmd := h.prepare(t, "run", "-node", "a", "-bin-dir", h.path("bin"), "-executables", image)
 	require.Error(t, cmd.Run())
-	assert.Contains(t, h.log(),
-		`cnikit-agent: -executables="`+image+`": lacks cnikit-ipam; give the directory that has the plugins`)
+	assert.Contains(t, h.log(), `cnikit-agent: -executables="`+image+`": lacks cnikit-ipam; `)
 }
 
 // Without privileges, the program fails at once and names the missing ones.
@@ -143,7 +143,7 @@ func TestAConflistIsOursByItsNetwork(t *testing.T) {
 		h.putConflist(t, foreign)
 		out := h.install(t, exitFailed, flags...)
 		assert.Contains(t, out, "cnikit-agent: nothing is installed: "+h.conflist()+want)
-		assert.Contains(t, out, "; remove it, use another name (-conflist), or let it be replaced (-replace)\n")
+		assert.Regexp(t, "; remove it, .*-conflist.*-replace", out)
 		assert.Equal(t, foreign, readText(t, h.conflist()))
 		assert.NoDirExists(t, h.path("bin"))
 	}

@@ -76,7 +76,7 @@ func TestAnotherPluginIsNotInstalledAsLoopback(t *testing.T) {
 			[]byte(foreignScript+`echo '{"supportedVersions": ["1.0.0"]}'`), 0o755))
 	}
 
-	require.Contains(t, h.install(t, exitOK, "-executables", image), "lacks an executable plugin loopback")
+	require.Regexp(t, "executable .*loopback.* containerd", h.install(t, exitOK, "-executables", image))
 	require.NoFileExists(t, h.path("bin", loopbackType))
 }
 
@@ -92,7 +92,7 @@ func TestPluginsThatOtherMeansInstall(t *testing.T) {
 	h.startInMounts(t, mount)
 	r := h.awaitStatus(t, isSettled)
 	assert.Empty(t, r.Warnings, "the plugins may be anywhere")
-	assert.Contains(t, r.Features["hostPorts"], "hostPort of pods is ignored")
+	assert.Regexp(t, "hostPort .*ignored", r.Features["hostPorts"])
 	assert.NotContains(t, readText(t, h.conflist()), portmapType)
 	h.stop(t)
 

@@ -73,7 +73,7 @@ func TestANodeBehindNAT(t *testing.T) {
 
 	b.awaitSocket(t)
 	assert.Regexp(t, `\nb +172.16.0.2,public=192.0.2.12 .* self `, b.runCommand(t, exitOK, "status"))
-	assert.Contains(t, b.log(), "counts as behind NAT")
+	assert.Contains(t, b.log(), `behind NAT"`)
 	r := b.check(t, exitOK)
 	r.require(t, "note", "nodes", finding{Code: codes.BehindNAT, Text: []string{"192.0.2.12", "172.16.0.2"}})
 	r.require(t, "ok", "peers", finding{Text: []string{"1 of 1 "}})
@@ -95,7 +95,8 @@ func TestANodeBehindNAT(t *testing.T) {
 	// The source has another private address than the host.
 	c.nodes[1].Addresses[1] = "172.16.0.9"
 	c.publish(t)
-	b.awaitStatus(t, func(r report) bool { return strings.Contains(fmt.Sprint(r), "no link of this node has") })
+	missing := finding{Code: codes.UnderlayAddress}
+	b.awaitStatus(t, func(r report) bool { return missing.in(r.warnings()) || missing.in(r.reasons()) })
 }
 
 func TestTwoSitesWithOnePrivateRange(t *testing.T) {

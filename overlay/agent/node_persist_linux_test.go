@@ -129,7 +129,7 @@ func TestPinsGoWithTheirFlag(t *testing.T) {
 		},
 		"by uninstall after an agent without bpffs": func(t *testing.T, h *host, bpffs, _ string) {
 			h.startInMounts(t, at(t.TempDir()))
-			h.awaitFinding(t, finding{Text: []string{"programs of an earlier agent"}})
+			h.awaitFinding(t, finding{Text: []string{"eBPF programs", "/sys/fs/bpf"}})
 			h.stop(t)
 			require.Error(t, uninstall(t, h, at(t.TempDir())))
 			require.NoError(t, uninstall(t, h, at(bpffs)), h.log())

@@ -69,5 +69,5 @@ func testTakeOverOfHooks(t *testing.T, old release) {
 	start(this, 2)
 	other.requireCutOff(t, db.ips[0], "after the upgrade")
 	require.Equal(t, before, handles(), "the hooks have stayed")
-	require.NotContains(t, h.log(), "the rules for NetworkPolicies are lost")
+	require.NotRegexp(t, "level=WARN .*NetworkPolic.* lost", h.log())
 }

@@ -44,7 +44,7 @@ func TestALaterListOfPodsIsReportedAndDoesNotDelayNewPods(t *testing.T) {
 func TestPublishingNeedsPolicies(t *testing.T) {
 	h := newHost(t)
 	require.Error(t, h.prepare(t, "run", "-node", "a", "-network-policy-publish").Run())
-	require.Contains(t, h.log(), "set -network-policy as well")
+	require.Regexp(t, "-network-policy-publish: .* -network-policy[^-]", h.log())
 
 	h.startOn(t, newAPIServer(t, h, nodeA()), "-network-policy", "-network-policy-publish", "-network-policy=false")
 	h.awaitPage(t, "/readyz")

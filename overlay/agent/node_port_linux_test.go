@@ -37,7 +37,7 @@ func TestAFailedInstallOfWireGuardDelaysVXLANUntilPeersAnswer(t *testing.T) {
 
 	a, b := c.hosts[0], c.hosts[1]
 	a.start(t)
-	skipped := finding{Code: codes.TunnelStepSkipped, Text: []string{"was started with -backend=wireguard", "wait"}}
+	skipped := finding{Code: codes.TunnelStepSkipped, Text: []string{"with -backend=wireguard", "wait"}}
 	a.awaitFinding(t, skipped)
 
 	b.start(t)

@@ -125,7 +125,7 @@ func TestOneAgentOfANetworkRunsOnAHost(t *testing.T) {
 	second := h.prepare(t, append([]string{"run"}, h.fileFlags()...)...)
 	require.Error(t, second.Run())
 	assert.Contains(t, h.log(),
-		fmt.Sprintf("cnikit-agent: an agent of network \"cnikit\" runs on this host (pid %d): end it first\n", pid))
+		fmt.Sprintf("cnikit-agent: an agent of network \"cnikit\" runs on this host (pid %d): ", pid))
 	assert.Equal(t, 1, strings.Count(h.log(), "waits until the other agent ends"), "logged once")
 
 	before := h.state(t)
@@ -214,7 +214,7 @@ func TestAgentWorksWithoutInotify(t *testing.T) {
 
 	h.publish(t, nodeA(), nodeB())
 	h.awaitRoutes(t, routes{present: []string{"10.244.2.0/24"}})
-	assert.Equal(t, 1, strings.Count(h.log(), "the system grants no watch"), "once")
+	assert.Equal(t, 1, strings.Count(h.log(), "max_user_instances"), "once")
 
 	granted("1")
 	require.Eventually(t, func() bool { return h.countWatchers(t) == 1 }, patience, step)

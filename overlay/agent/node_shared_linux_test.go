@@ -52,11 +52,11 @@ func TestAnAppendedPluginStays(t *testing.T) {
 
 	h.appendPlugin(t, "mesh")
 	theirs := readText(t, h.conflist())
-	h.awaitNote(t, finding{Code: codes.ForeignPlugin, Text: []string{"mesh", "entry"}})
+	h.awaitNote(t, finding{Code: codes.ForeignPlugin, Subject: "mesh", Text: []string{"entry"}})
 
 	h.restart(t, flags...)
 	h.awaitPage(t, strictProbe, "200 OK")
-	assert.Contains(t, h.runCommand(t, exitOK, "status"), "chained the plugin mesh")
+	assert.Regexp(t, "mesh.*"+codes.ForeignPlugin, h.runCommand(t, exitOK, "status"))
 	assert.Equal(t, theirs, readText(t, h.conflist()), "an installer answers each write with one of its own")
 
 	h.editPlugins(t, func(plugins []any) []any { return slices.Delete(plugins, 1, 2) })
@@ -129,7 +129,7 @@ func TestATemplateGetsHostPorts(t *testing.T) {
 
 	h.put(t, "template", strings.Replace(install.BridgeTemplate, "range .Chained", "if false", 1))
 	h.restart(t, flags...)
-	h.awaitNote(t, finding{Code: codes.HostPortsIgnored})
+	h.awaitNote(t, finding{Code: codes.HostPortsIgnored, Subject: "hostPort"})
 }
 
 // Multus 4.2.1 to 4.3.0 omits the plugin's own keys from DEL, so the agent hears nothing of it.

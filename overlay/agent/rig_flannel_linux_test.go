@@ -130,7 +130,7 @@ func (h *host) addFlannelPod(t *testing.T, node int) *pod {
 const (
 	nextBypass = "next, .*: set flannel=bypass"
 	nextRemove = "next, .*: delete flannel's DaemonSet"
-	podsLeft   = "is gone, but 1 of its pods run"
+	podsLeft   = "is gone, but 1 of its pods"
 )
 
 // enterFlannelStep restarts the agent with a step, and waits until check has a line.

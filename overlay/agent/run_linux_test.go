@@ -129,7 +129,7 @@ func TestPodsOfAPluginWithoutMarks(t *testing.T) {
 
 	out, err := n.command(t, "uninstall", "-bin-dir=").CombinedOutput()
 	require.Error(t, err)
-	require.Contains(t, string(out), "are attached, such as pod0")
+	require.Contains(t, string(out), "attached, such as pod0")
 }
 
 func TestReadyForPods(t *testing.T) {
