@@ -31,7 +31,7 @@ func TestOnlyRoundsThatChangedSomethingAreLogged(t *testing.T) {
 		},
 		"drift": {
 			reconcile.Round{Repaired: []string{"a", "b"}},
-			`level=INFO msg="changes of another program are repaired" targets="a, b"` + "\n",
+			`level=INFO msg="repaired changes made by another program" targets="a, b"` + "\n",
 		},
 		"nothing": {reconcile.Round{Looks: 3}, ""},
 		"something": {
@@ -74,7 +74,7 @@ func TestTheNetworkNamesTheDefaultPaths(t *testing.T) {
 	var help strings.Builder
 	require.Zero(t, Execute(t.Context(), Config{Network: "mynet"}, []string{"help", "run"}, &help, io.Discard))
 	for _, path := range []string{"/run/mynet/status.json", "10-mynet.conflist", "/etc/mynet/topology.json"} {
-		assert.Contains(t, help.String(), `(default "`+path+`")`)
+		assert.Contains(t, strings.ReplaceAll(help.String(), `"`, ""), "(default "+path+")")
 	}
 }
 

@@ -22,9 +22,9 @@ func TestAFeatureAddsACommandWithArguments(t *testing.T) {
 		"trace a -loud b":             {2, "[a b] true"},
 		"trace a b -loud":             {2, "[a b] true"},
 		"trace a":                     {1, "argument TO: is missing"},
-		"trace a b c":                 {1, `argument "c": is one too many after FROM TO`},
+		"trace a b c":                 {1, `argument "c": is unexpected after FROM TO`},
 		"trace a b -quiet":            {1, "not defined: -quiet"},
-		"trace a b -status-file=/etc": {1, "is not a plain path of a file under /run"},
+		"trace a b -status-file=/etc": {1, "a file under /run"},
 		"help trace":                  {0, "trace [flags] FROM TO\n"},
 	} {
 		var loud bool

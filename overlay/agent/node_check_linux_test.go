@@ -42,7 +42,7 @@ func TestPlan(t *testing.T) {
 	h.put(t, "net.d/10-cnikit.conflist", conflist+"\n")
 	assert.Equal(t, "nothing to do\n", h.runCommand(t, exitOK, "plan", flags...))
 	require.NoError(t, os.Chmod(h.conflist(), 0o666))
-	assert.Contains(t, h.runCommand(t, exitFindings, "plan", flags...), "all keys keep their values")
+	assert.Contains(t, h.runCommand(t, exitFindings, "plan", flags...), "no values change")
 
 	for content, want := range map[string]string{
 		`{"old":[],` + conflist[1:]: ".old: [] => absent",

@@ -46,11 +46,11 @@ func TestDamageIsRepairedOrReported(t *testing.T) {
 		{"ip route add 10.244.2.0/25 dev other", "code=" + codes.ConflictingRoute, "ip route del 10.244.2.0/25"},
 		{"ip route add 10.244.2.0/24 dev other table 7; ip rule add lookup 7", "table 7", "ip rule del lookup 7"},
 		{"ip link set eth0 mtu 1400", repaired, "ip link set eth0 mtu 1500"},
-		{"ip addr del 192.0.2.1/24 dev eth0", "has the address", "ip addr add 192.0.2.1/24 dev eth0"},
+		{"ip addr del 192.0.2.1/24 dev eth0", "has this address", "ip addr add 192.0.2.1/24 dev eth0"},
 		{"ip link del cnikit.5000; ip link add twin type vxlan id 5000 dstport 4789", "twin", "ip link del twin"},
 		{"ip link del cnikit.5000; ip link add taker up type vxlan external dstport 4789", "taker", "ip link del taker"},
 		{"ip link set eth0 down", "is down", "ip link set eth0 name eth1 up"},
-		{"ip link del eth1", "has the address", "join"},
+		{"ip link del eth1", "has this address", "join"},
 	}) {
 		requireNoLoss(t, c.pods[1], c.pods[2], func() {
 			require.NoError(t, a.agent.Process.Signal(syscall.SIGSTOP)) // a flush would otherwise race with the repair

@@ -63,7 +63,7 @@ func TestExplainAgreesWithRealPackets(t *testing.T) {
 	assert.Contains(t, explain(exitOK, fmt.Sprint(web.ips[0], " db sql")),
 		"allowed: by ingress[0] of NetworkPolicy shop/db")
 	assert.Contains(t, explain(exitOK, "10.244.1.1 db 22"), "a node always reaches its own pods")
-	assert.Contains(t, explain(exitFindings, "far db sql"), "excepts 10.244.2.0/29, which has 10.244.2.7")
+	assert.Contains(t, explain(exitFindings, "far db sql"), "excludes 10.244.2.0/29, which contains 10.244.2.7")
 	assert.Contains(t, explain(exitFindings, "proxy db sql"), "pod shop/proxy (10.244.2.0 on b, hostNetwork)")
 	assert.Contains(t, explain(exitFindings, "web fd00:2::7 80"), "ingress denied (predicted): pod shop/far is isolated")
 	assert.Contains(t, explain(exitFailed, "web 10.244.2.99 80"), "ingress unknown")

@@ -55,7 +55,7 @@ func TestTheAgentBesideAFirewall(t *testing.T) {
 
 	r := a.check(t, exitFindings)
 	r.require(t, "fail", "filter", unknown)
-	r.require(t, "note", "filter", finding{Code: codes.TunnelDrops, Text: []string{" 0 of pods"}})
+	r.require(t, "note", "filter", finding{Code: codes.TunnelDrops, Text: []string{" 0 from pods"}})
 	opened := finding{Code: codes.FirewallOpened, Subject: "chain FORWARD in the nftables table ip filter"}
 	r.require(t, "note", "firewall", opened)
 	exposed := finding{Code: codes.FirewallOpened, Text: []string{"NodePorts"}}

@@ -58,7 +58,7 @@ func TestFromFlannelAndBack(t *testing.T) {
 		b.do(t, "iptables -P FORWARD DROP")
 		b.kill(t)
 		b.start(t, "-flannel=remove")
-		b.awaitFinding(t, finding{Code: codes.FlannelBlocked, Text: []string{"FLANNEL-FWD stays"}})
+		b.awaitFinding(t, finding{Code: codes.FlannelBlocked, Text: []string{"FLANNEL-FWD", "-accept-forward"}})
 		b.enterFlannelStep(t, "remove", podsLeft, "-accept-forward")
 		for _, h := range c.hosts {
 			assert.NotRegexp(t, `(?i)flannel`, h.do(t, "ip link")+h.do(t, "nft list ruleset")+h.do(t, "ls "+h.path("net.d")))

@@ -72,7 +72,7 @@ func flannelSettings() []flannelSetting {
 		{name: "IPv6 subnet", env: []string{"fd00:1::1", "fd00:7::1"}, named: "subnet fd00:7::/64 is not"},
 		{name: "port", device: []string{"8472", "8473"}, named: "-port=8473", fix: "-port=8473"},
 		{name: "VNI", device: []string{"id 1", "id 5000"}, named: "-vni=5000: flannel.1 ", fix: "-vni=5001"},
-		{name: "GBP", device: []string{"nolearning", "nolearning gbp"}, named: "GBP, ", fix: "-port=4789"},
+		{name: "GBP", device: []string{"nolearning", "nolearning gbp"}, named: "flannel.1 uses VXLAN GBP", fix: "-port=4789"},
 		{
 			name: "underlay", before: second, device: []string{"192.0.2.1 dev eth0", "198.51.100.1 dev eth1"},
 			named: "-underlay-interface=eth1", fix: "-underlay-interface=eth1",
@@ -173,7 +173,7 @@ func TestACorrectedNodeEndsARefusal(t *testing.T) {
 	require.NoError(t, os.Remove(h.path("topology.json")))
 	logged := len(h.log())
 	h.start(t, "-flannel=beside")
-	h.awaitLogAfter(t, logged, "topology refused")
+	h.awaitLogAfter(t, logged, "rejected the topology")
 
 	h.publish(t, nodeA())
 	h.awaitConflistWith(t, "10.244.1.0/24")

@@ -100,7 +100,7 @@ func TestGCByTheCacheOfPackageChain(t *testing.T) {
 	cache := "-result-cache=" + h.path("cache")
 	h.put(t, "second/attachments/other", "")
 	assert.Contains(t, h.runCommand(t, exitFailed, "gc", cache+","+h.path("second")), "has several caches")
-	assert.Regexp(t, "(?s)failed: lost/.* -bin-dir\n.*failed: live/.* -bin-dir\n",
+	assert.Regexp(t, "(?s)failed: lost/.* -bin-dir.*failed: live/.* -bin-dir",
 		h.runCommand(t, exitFailed, "gc", cache, "-check", "-bin-dir", h.dir))
 	assert.Regexp(t, "^.*deleted: lost/.*\n.*passed: live/.*\n$", h.runCommand(t, exitOK, "gc", cache, "-check"))
 

@@ -52,7 +52,7 @@ func TestAnOlderStoredTopologyDoesNotChangeTheDataPath(t *testing.T) {
 			}
 			h.start(t, "-cache-file", earlier.path("leases", ".cnikit-topology-cnikit"))
 			if tc.node == 0 {
-				h.awaitLog(t, "the data path has other values for the own node", 1)
+				h.awaitLog(t, "different settings for this node", 1)
 			}
 			h.awaitRoutes(t, routes{present: []string{"fd01:1::/64"}})
 			h.awaitStatus(t, func(r report) bool { return r.Ready && len(r.Source) > 0 && r.Stale == (tc.node != 0) })
@@ -94,7 +94,7 @@ func TestKillsDuringChurnLoseNoPacket(t *testing.T) {
 			}
 			logged := len(h.log())
 			h.startOn(t, api)
-			awaited := []string{"msg=round", "the stored topology is in use", ""}[i%3]
+			awaited := []string{"msg=round", "using the cached node list", ""}[i%3]
 			h.awaitLogAfter(t, logged, awaited)
 			time.Sleep(rand.N(80 * time.Millisecond))
 		}

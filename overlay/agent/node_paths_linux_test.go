@@ -44,7 +44,7 @@ func TestRunningNodesLeaveIPv4OneAfterTheOther(t *testing.T) {
 		c.nodes[i].Addresses = c.nodes[i].Addresses[1:]
 		c.publish(t)
 		h.awaitStatus(t, func(r report) bool {
-			return strings.Contains(fmt.Sprint(r.Problems), fmt.Sprint("the last known, 192.0.2.", i+1))
+			return strings.Contains(fmt.Sprint(r.Problems), fmt.Sprint("the last known value, 192.0.2.", i+1))
 		})
 		h.do(t, "ip -4 addr flush dev eth0")
 		h.awaitStatus(t, func(r report) bool { return r.Ready && r.MTU == 1430 })

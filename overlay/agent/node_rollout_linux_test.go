@@ -163,7 +163,7 @@ func TestARolloutStopsAtDirectRoutesThatTheNetworkDrops(t *testing.T) {
 	for range 2 { // a restart does not forget it
 		offset := len(a.log())
 		a.replace(t, direct)
-		a.awaitLogAfter(t, offset, "do not answer between pod IPs")
+		a.awaitLogAfter(t, offset, "do not answer pings")
 		a.awaitBlocker(t, finding{Code: codes.DirectRoutesBlocked, Subject: "-direct", Text: []string{"have not answered"}})
 	}
 

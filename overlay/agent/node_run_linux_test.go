@@ -55,7 +55,7 @@ func TestTruncatedTopologyChangesNothing(t *testing.T) {
 	defer monitor.Close()
 
 	require.NoError(t, os.WriteFile(h.path("topology.json"), []byte(`{"version":1,"nodes":[{"name":"a"`), 0o644))
-	h.awaitLogAfter(t, 0, "topology cannot be used")
+	h.awaitLogAfter(t, 0, "the topology file has errors")
 	changes, err := monitor.Changes()
 	require.NoError(t, err)
 	assert.Empty(t, changes)
@@ -126,12 +126,12 @@ func TestOneAgentOfANetworkRunsOnAHost(t *testing.T) {
 	require.Error(t, second.Run())
 	assert.Contains(t, h.log(),
 		fmt.Sprintf("cnikit-agent: an agent of network \"cnikit\" runs on this host (pid %d): ", pid))
-	assert.Equal(t, 1, strings.Count(h.log(), "waits until the other agent ends"), "logged once")
+	assert.Equal(t, 1, strings.Count(h.log(), "waiting for the other agent"), "logged once")
 
 	before := h.state(t)
 	out := h.uninstall(t, exitFailed)
 	assert.Equal(t, fmt.Sprintf("cnikit-agent: nothing is removed: an agent of network \"cnikit\" runs on this host "+
-		"(pid %d): end it first\n", pid), out)
+		"(pid %d): stop it first\n", pid), out)
 	assert.FileExists(t, h.conflist())
 	assert.Empty(t, before.Diff(h.state(t)))
 
@@ -154,7 +154,7 @@ func TestANewAgentWaitsForTheOldOneToEnd(t *testing.T) {
 			old := h.agent
 			h.startWithLongTimeouts(t)
 			young := h.agent
-			h.awaitLog(t, "waits until the other agent ends", 1)
+			h.awaitLog(t, "waiting for the other agent", 1)
 
 			h.agent = old
 			end(h, t)
@@ -163,7 +163,7 @@ func TestANewAgentWaitsForTheOldOneToEnd(t *testing.T) {
 			h.agent = young
 			h.startWithLongTimeouts(t)
 			third := h.agent
-			h.awaitLog(t, "waits until the other agent ends", 2)
+			h.awaitLog(t, "waiting for the other agent", 2)
 			h.agent = third
 			h.stop(t) // while the new agent waits
 
@@ -241,10 +241,10 @@ func TestWorkingStateStays(t *testing.T) {
 		want    string // part of a problem
 	}{
 		"a peer without an address": {
-			nodes: []overlay.Node{nodeA(), addressless}, want: "the last known, 192.0.2.2, holds",
+			nodes: []overlay.Node{nodeA(), addressless}, want: "the last known value, 192.0.2.2, stays",
 		},
-		"no nodes":                             {nodes: []overlay.Node{}, want: "is not among the nodes any more"},
-		"no nodes when the agent starts again": {restart: true, nodes: []overlay.Node{}, want: "is not among the nodes"},
+		"no nodes":                             {nodes: []overlay.Node{}, want: "is no longer in the node list"},
+		"no nodes when the agent starts again": {restart: true, nodes: []overlay.Node{}, want: "no longer in the node list"},
 		"a route to a VPN":                     {run: []string{"ip route add 10.0.0.0/8 via 192.0.2.254"}},
 		"a route to a pod here":                {run: []string{"ip route add 10.244.1.77/32 dev eth0"}},
 		"a network with the own pods": {run: []string{

@@ -105,7 +105,7 @@ func TestTheStatusShowsFaultsOfTheTopologyFile(t *testing.T) {
 		`{"version":1,"nodes":[{"name":"a","uid":"u","podCIDRs":"10.244.1.0/24","addresses":["192.0.2.1"]},{"name":"b"}]}`)
 	h.start(t)
 	r := h.awaitStatus(t, notReady)
-	const wrongType = `node "a" (entry 1): podCIDRs: want a list of strings, not a string; the node is left out`
+	const wrongType = `node "a" (entry 1): podCIDRs: want a list of strings, not a string; the node is ignored`
 	assert.Equal(t, wrongType, r.Reason, "the own entry is the cause, not that the node is not there")
 	assert.Equal(t, []string{wrongType}, r.Source)
 
@@ -193,7 +193,7 @@ func TestTheConflistStaysWhenTheBridgeBecomesSomethingElse(t *testing.T) {
 func TestAStaleFileDoesNotReportReadyForLong(t *testing.T) {
 	long(t)
 	for name, c := range map[string]struct{ broken, want string }{
-		"the tunnel is gone": {"ip link del cnikit.5000", "is not there"},
+		"the tunnel is gone": {"ip link del cnikit.5000", "does not exist"},
 		"the tunnel is down": {"ip link set cnikit.5000 down", "is down"},
 		"the tunnel is up":   {},
 	} {
@@ -282,9 +282,9 @@ func TestReady(t *testing.T) {
 		`{"ready":true,"problems":[]}`:          "",
 		`{"ready":false,"reason":"no address"}`: "cnikit-agent: not ready: no address\n",
 		`{}`: "cnikit-agent: not ready: the agent gives no reason in " +
-			path + ", see its log\n",
+			path + "; see its log\n",
 		`{"ready":`: "cnikit-agent: read status: " + path +
-			": unexpected end of JSON input; see whether an agent writes it\n",
+			": unexpected end of JSON input; check that an agent writes it\n",
 	} {
 		require.NoError(t, os.WriteFile(path, []byte(content), 0o600))
 		code, said = ask()

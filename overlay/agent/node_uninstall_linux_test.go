@@ -107,8 +107,8 @@ func TestUninstallReportsEveryError(t *testing.T) {
 
 	out := h.uninstall(t, exitFailed)
 	for _, want := range []string{
-		"removed conflist " + h.conflist() + "\n", "cnikit-agent: ", "device cnikit.5000: left alone",
-		"removed status file " + h.statusFile() + "\n", "the plugins in " + h.path("bin") + " stay until the rest is gone",
+		"removed conflist " + h.conflist() + "\n", "cnikit-agent: ", "device cnikit.5000: not removed",
+		"removed status file " + h.statusFile() + "\n", "the plugins in " + h.path("bin") + " are kept",
 	} {
 		assert.Contains(t, out, want)
 	}
@@ -128,17 +128,17 @@ func TestUninstallRemovesNothingBesideForeignObjects(t *testing.T) {
 	}{
 		"a bridge of another plugin": {
 			there: func(t *testing.T, h *host) { h.do(t, "ip link add cni0 type bridge") },
-			want:  "the bridge cni0 was made by something else; -bridge= leaves it alone, and ip link delete cni0 removes it\n",
+			want:  `-bridge="" to skip it, or run ip link delete cni0`,
 			leave: "-bridge=",
 		},
 		"no bridge": {
 			there: func(t *testing.T, h *host) { h.do(t, "ip link add cni0 type veth peer name other") },
-			want:  "cni0 is a veth, not a bridge; -bridge= leaves it alone\n",
+			want:  `cni0 is a veth, not a bridge; set -bridge=""`,
 			leave: "-bridge=",
 		},
 		"another network's conflist": {
 			there: func(t *testing.T, h *host) { h.putConflist(t, `{"name":"theirs","plugins":[{"type":"p"}]}`) },
-			want:  `10-cnikit.conflist: is the conflist of network "theirs", not of "cnikit"; -conflist= leaves it alone, and -network names another network` + "\n",
+			want:  `10-cnikit.conflist: is the conflist of network "theirs", not of "cnikit"; set -conflist="" to skip it, or set -network`,
 			leave: "-conflist=", conflistStays: true,
 		},
 		"something else": {

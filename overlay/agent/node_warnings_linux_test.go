@@ -61,7 +61,7 @@ func TestStrictReversePathFiltersAreReported(t *testing.T) {
 
 	b.stop(t)
 	assert.Equal(t, 2, strings.Count(b.log(), `msg="this host needs attention" reason="`+atB+`"`), "once each time")
-	assert.Equal(t, 2, strings.Count(b.log(), `msg="this is over" reason="`+atB+`"`))
+	assert.Equal(t, 2, strings.Count(b.log(), `msg="finding resolved" reason="`+atB+`"`))
 }
 
 // Masqueraded packets pass strict filters, and hosts without routes to pods answer them.
@@ -152,7 +152,7 @@ func TestPluginsThatATemplateNeedsAreReportedWhenTheyAreNotThere(t *testing.T) {
 	h.start(t, h.pluginFlags(t,
 		"-conflist-template", h.path("template"), "-resync", "50ms")...)
 	missing := func(names string) finding {
-		return finding{Code: codes.PluginMissing, Subject: h.conflist(), Text: []string{" needs " + names + ", not in "}}
+		return finding{Code: codes.PluginMissing, Subject: h.conflist(), Text: []string{" needs " + names + ", missing "}}
 	}
 	h.awaitOnlyFindings(t, missing("bridge, host-local"))
 
