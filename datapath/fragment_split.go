@@ -154,7 +154,7 @@ func (l *layout) function(start, end int) (*function, error) {
 
 	if !endsFlow(&f.code[len(f.code)-1]) {
 		return nil, &refusal{
-			fmt.Sprintf("runs past the end of the function %q", f.name), "end each function with an exit or a jump back",
+			fmt.Sprintf("runs past the end of the function %q", f.name), "end each function with an exit or a backward jump",
 		}
 	}
 	return f, nil

@@ -197,7 +197,7 @@ func (s *programs) foreignError(name string, p program, r record) error {
 	p.ownership = ours // so that String does not repeat what ErrForeign says
 	err := fmt.Errorf("install %s (%v): %w; remove it, or allow the installer to replace it", s.path(name), p, ErrForeign)
 	if r.damage != nil {
-		err = fmt.Errorf("%w; ownership cannot be verified because of the damaged %w", err, r.damage)
+		err = fmt.Errorf("%w; cannot tell who installed it, because of the damaged %w", err, r.damage)
 	}
 	return err
 }

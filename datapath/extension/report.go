@@ -54,7 +54,7 @@ func (r Report) Err() error {
 	return pending
 }
 
-var errNotAsked = errors.New("the host has not asked this process yet")
+var errNotAsked = errors.New("the host process has not yet requested this extension's hooks")
 
 // outcome is a use as the host has published it.
 type outcome struct {

@@ -151,7 +151,7 @@ func (a *attachment) restoreDir(ctx context.Context) (restored bool, err error) 
 		a.damaged = false
 	}
 	if a.damaged {
-		return false, errors.New("the pins were removed again while the host was restoring them")
+		return false, errors.New("the pins were removed again while they were being restored")
 	}
 
 	a.repairPoints() // must precede a reload, which fails if it finds a program that is not from these pins

@@ -21,7 +21,7 @@ const (
 	CgroupPath    Hint = "field Path is not in a cgroup2 file system"
 	JoinPrograms  Hint = "combine the programs as hooks of one entrypoint"
 	ReplaceQdisc  Hint = "replace it with clsact, or use TCX"
-	SetNetNS      Hint = "call from that namespace, or attach it with NetNS"
+	SetNetNS      Hint = "call from that namespace, or set NetNS to it"
 	SetPriority   Hint = "set another Priority"
 	MigrateOnLoad Hint = "list it in LoadOptions.Migrate, or in Fresh to start with a new map"
 )

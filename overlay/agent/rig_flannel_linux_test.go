@@ -128,7 +128,7 @@ func (h *host) addFlannelPod(t *testing.T, node int) *pod {
 
 // These patterns match what check says about flannel after each step.
 const (
-	nextBypass = "next, .*: set flannel=bypass"
+	nextBypass = "Helm value flannel=bypass"
 	nextRemove = "next, .*: delete flannel's DaemonSet"
 	podsLeft   = "is gone, but 1 of its pods"
 )

@@ -76,7 +76,7 @@ func (p endpoint) inFamily(family int) (endpoint, bool) {
 // identify validates an end of the question, and looks up its pod or node.
 func (e *explainer) identify(end End) (endpoint, error) {
 	if i := slices.IndexFunc(end.Within, func(p netip.Prefix) bool { return !p.IsValid() || p.Addr().Is4In6() }); i >= 0 {
-		return endpoint{}, fmt.Errorf("the possible addresses include %v; write an IPv4 or IPv6 prefix such as 10.244.0.0/16",
+		return endpoint{}, fmt.Errorf("invalid prefix %v in Within; write an IPv4 or IPv6 prefix such as 10.244.0.0/16",
 			end.Within[i])
 	}
 

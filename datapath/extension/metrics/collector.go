@@ -11,10 +11,10 @@ import (
 func NewCollector(status func() extension.Status) prometheus.Collector {
 	c := &collector{Set: metric.Set{Prefix: "cnikit_extension_"}, status: status}
 	c.sourceFailed = c.Define("source_failed", "", "Whether a list of extensions or the host's directory cannot be read.")
-	c.repairs = c.Define("repairs_total", "", "Hook points and directories of pins that the host has repaired.")
-	c.broken = c.Define("attachments_broken", "", "Attachments with hook points or pins that the host cannot repair.")
+	c.repairs = c.Define("repairs_total", "", "Hook points and pin directories that were repaired.")
+	c.broken = c.Define("attachments_broken", "", "Attachments with hook points or pins that cannot be repaired.")
 	c.idle = c.Define("idle", "extension", "Whether an extension with the policy Always has no hooks attached.")
-	c.loads = c.Define("loads_total", "", "Collections that the host has passed to the verifier.")
+	c.loads = c.Define("loads_total", "", "eBPF collections that were passed to the verifier.")
 	c.attachments = c.Define("attachments", "state", "Attachments of the host.")
 	c.up = c.Define("up", "extension policy", "Whether the host can call an extension.")
 	c.uses = c.Define("uses", "extension state", "Attachments by the state of an extension in them.")

@@ -81,7 +81,7 @@ func (l *lab) hostExtension(ctx context.Context) error {
 	if err := await(ctx, waitLimit, func() error { return n.checkHooks(2 /* generation */) }); err != nil {
 		return err
 	}
-	l.say("the running pod %s has the hooks after %s", n.pods[0].name, since(start))
+	l.say("attached the hooks to the running pod %s in %s", n.pods[0].name, since(start))
 
 	ports, err := openPorts(l.nodes[0].pods[0], n.pods[0])
 	if err != nil {

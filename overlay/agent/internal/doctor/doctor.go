@@ -174,12 +174,12 @@ func (d *Doctor) checkRuntime() {
 	c := host.FindRuntime(d.HostRoot)
 	if c.File == "" {
 		d.Notef("runtime", codes.CheckSkipped,
-			"its directories are not checked, because %s has no containerd or CRI-O configuration; "+
+			"the CNI directories are not checked, because %s has no containerd or CRI-O configuration; "+
 				"run this on the host, or set -host-root", d.HostRoot)
 		return
 	}
 	if c.Doubt != nil {
-		d.Notef("runtime", codes.CheckSkipped, "its directories are not checked, because they cannot be determined: %v",
+		d.Notef("runtime", codes.CheckSkipped, "cannot determine the runtime's CNI directories: %v",
 			c.Doubt)
 		return
 	}

@@ -131,6 +131,6 @@ func (d *Doctor) reportBeside() {
 	}
 
 	if s.Missing == 0 {
-		d.OK("flannel", "carries this node's traffic; next, when the agents of all nodes are ready: set flannel=bypass")
+		d.OK("flannel", "carries this node's traffic; once all agents are ready, set the Helm value flannel=bypass")
 	}
 }

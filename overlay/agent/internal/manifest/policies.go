@@ -351,7 +351,7 @@ func (v *validator) clusterList(path, key string, items []any) {
 		case map[string]any:
 			maps.DeleteFunc(item, func(_ string, value any) bool { return value == nil })
 			v.check(len(item) <= 1 || !slices.Contains([]string{"from", "to", "protocols"}, key), at,
-				"has %d fields; make each a separate list item", len(item))
+				"has %d keys; make each a separate list item", len(item))
 			v.clusterObject(at, item)
 		case string:
 			v.check(slices.Index(items, any(item)) == i, path, "has %s twice; remove one", item)

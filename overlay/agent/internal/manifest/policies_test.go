@@ -49,7 +49,7 @@ func refusedPolicies() map[string]string {
 		"networks: has 10.0.0.0/8 twice":  clusterPeer("{networks: [10.0.0.0/8, 10.0.0.0/8]}"),
 		"is 10.0.0.1/8; write 10.0.0.0/8": clusterPeer("{networks: [10.0.0.1/8]}"),
 		"to[0].pods: lacks podSelector":   clusterPeer("{pods: {namespaceSelector: {}, podSelector: }}"),
-		"to[0]: has 2 fields":             clusterPeer("{namespaces: {}, domainNames: [a.b]}"),
+		"to[0]: has 2 keys":               clusterPeer("{namespaces: {}, domainNames: [a.b]}"),
 		`domainNames[0]: is "*"`:          clusterPeer("{domainNames: ['*']}"),
 		"protocols: is empty":             clusterPorts(""),
 		"protocols: has 26":               clusterPorts(repeat(numberedPort, 26)),
