@@ -316,7 +316,12 @@ func TestNothingIsInstalledBeforeThePrerequisite(t *testing.T) {
 	assert.NoFileExists(t, n.binDir+"/tag")
 
 	n.container("tag").install("old").awaitReady().stop()
-	c.install("new").await("no token")
+	c.install("new").await("no token").stop()
+	assert.Equal(t, "net old", n.pod())
+
+	// An active drop-in gets its executable back in any case.
+	require.NoError(t, os.Remove(n.binDir+"/tag"))
+	c.install("old").await("no token")
 	assert.Equal(t, "net old", n.pod())
 }
 

@@ -211,12 +211,15 @@ func (in *installer) installExecutable(ctx context.Context) error {
 // full disk cannot leave the new executable with the old configuration.
 func (in *installer) writeFiles(ctx context.Context, path string) error {
 	if present, _ := confdir.ReadDropIn(path); bytes.Equal(present, in.content) {
+		if !in.isInstalled() { // no pod can start or stop, so don't wait for the prerequisite
+			return in.executable.Install(ctx)
+		}
 		return in.installExecutable(ctx)
 	}
+
 	if err := in.meetPrerequisite(ctx); err != nil {
 		return err
 	}
-
 	if err := disk.MakeDir(filepath.Dir(path), 0o755); err != nil {
 		return err
 	}

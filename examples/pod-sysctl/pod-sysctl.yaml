@@ -1,5 +1,4 @@
-# Runs the installer on each node. It doesn't use the Kubernetes API, so it needs no RBAC permissions.
-# Deleting the DaemonSet leaves the plugin active; use "make uninstall".
+# Runs the installer on each node. Remove it with "make uninstall", because "kubectl delete" leaves the plugin active.
 apiVersion: apps/v1
 kind: DaemonSet
 metadata:

@@ -6,6 +6,7 @@
 # The manifest has one DaemonSet, and may have ServiceAccounts, roles and bindings.
 # A ready installer doesn't prove that ADD works, so deploy first updates one node and starts a pod there.
 # NODE chooses that node, and TEST_NAMESPACE the pod's namespace, which the plugin must not skip.
+# If the file test-pod.yaml exists, it patches that pod, for example with a label that the plugin selects.
 # TIMEOUT limits each step on that node, in seconds; all nodes together get five times as long.
 set -eu
 
@@ -42,6 +43,9 @@ patched() { feed "$daemonset" patch --local --type=merge -p "$1" -o "$2"; }
 field() { patched '{}' "jsonpath={$1}"; }
 selector() { patched '{}' "go-template={{range \$k, \$v := $1}}{{\$k}}={{\$v}},{{end}}" | sed 's/,$//'; }
 kube() { kubectl --namespace "$namespace" "$@"; }
+
+# flags REGEXP prints the installer's matching arguments, as JSON strings.
+flags() { field '.spec.template.spec.containers[0].args' | grep -oE "\"--?($1)\"" || true; }
 
 # apply STRATEGY NODE takes JSON values. The label restarts the installers even if only the image's content is new.
 apply() {
@@ -150,13 +154,19 @@ replace_installer() {
 
 # start_test_pod FLAGS runs the plugin's image, which describes itself and exits. It meets the "restricted" standard.
 start_test_pod() {
-	kubectl -n "$test_namespace" run "$test_pod" "$@" --restart=Never --image-pull-policy=IfNotPresent \
-		--image="$(field '.spec.template.spec.containers[0].image')" --override-type=strategic \
+	image=$(field '.spec.template.spec.containers[0].image')
+	pod=$(kubectl -n "$test_namespace" run "$test_pod" "$@" --dry-run=client -o json --restart=Never \
+		--image="$image" --image-pull-policy=IfNotPresent --override-type=strategic \
 		--overrides='{"spec": {"nodeName": "'"$node"'", "tolerations": [{"operator": "Exists"}],
 			"automountServiceAccountToken": false, "dnsPolicy": "Default",
 			"securityContext": {"runAsNonRoot": true, "runAsUser": 65534, "seccompProfile": {"type": "RuntimeDefault"}},
 			"containers": [{"name": "'"$test_pod"'",
-				"securityContext": {"allowPrivilegeEscalation": false, "capabilities": {"drop": ["ALL"]}}}]}}' ||
+				"securityContext": {"allowPrivilegeEscalation": false, "capabilities": {"drop": ["ALL"]}}}]}}')
+	if [ -f test-pod.yaml ]; then
+		pod=$(feed "$pod" patch --local -o json -p "$(sed "s|INSTALLER_IMAGE|$image|" test-pod.yaml)")
+	fi
+
+	feed "$pod" -n "$test_namespace" create ||
 		fail "Cannot create the test pod in namespace $test_namespace; choose another with TEST_NAMESPACE."
 }
 
@@ -232,9 +242,9 @@ clean_nodes() {
 	[ -n "$present" ] ||
 		fail "There is no DaemonSet $name. If you deleted it by hand, the plugin is still active: deploy, then uninstall."
 
-	mode=${executable_only:+', "-executable-only"'}
+	shared=$(flags '(conf-dir|bin-dir|status-file)(=|",")[^"]*|executable-only(=true)?' | sed 's/^/, /')
 	kube patch daemonset "$name" --type=json -p '[
-		{"op": "add", "path": "/spec/template/spec/containers/0/args", "value": ["uninstall", "-wait"'"$mode"']},
+		{"op": "add", "path": "/spec/template/spec/containers/0/args", "value": ["uninstall", "-wait"'"$shared"']},
 		{"op": "add", "path": "/spec/updateStrategy", "value": {"rollingUpdate": {"maxUnavailable": "100%"}}}]'
 	await_all_nodes "Some nodes may still have the plugin. The DaemonSet stays to clean them; uninstall again later."
 	kube delete daemonset "$name" --cascade=foreground --timeout="${timeout}s"
@@ -250,7 +260,7 @@ split_manifest
 name=$(field .metadata.name)
 namespace=$(field .metadata.namespace)
 installers=$(selector .spec.selector.matchLabels)
-executable_only=$(field '.spec.template.spec.containers[0].args' | grep -E -e '"--?executable-only(=true)?"' || true)
+executable_only=$(flags 'executable-only(=true)?')
 test_pod=$name-test-$stamp
 
 case ${1:-} in

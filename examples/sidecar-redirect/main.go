@@ -22,7 +22,7 @@ const (
 
 type config struct {
 	Port           uint16   `json:"port"`           // on which the proxy listens
-	SkipNamespaces []string `json:"skipNamespaces"` // whose pods start without the API server
+	SkipNamespaces []string `json:"skipNamespaces"` // besides kube-system; their pods start without the API server
 }
 
 func (c config) Validate() error {
@@ -72,7 +72,8 @@ type container struct {
 
 // findProxy returns nil for a pod that is not in the mesh.
 func findProxy(ctx context.Context, r *cni.Request[config]) (*container, error) {
-	if name := r.Pod().Namespace; name == "" || slices.Contains(r.Config.SkipNamespaces, name) {
+	name := r.Pod().Namespace
+	if name == "" || name == "kube-system" || slices.Contains(r.Config.SkipNamespaces, name) {
 		return nil, nil
 	}
 

@@ -21,7 +21,7 @@ func invoke(t *testing.T, pod, namespace any) error {
 	args, env := cnitest.FakePod(t, pod, namespace)
 	_, err := cnitest.Invoke(t, plugin().Handler(), cni.Invocation{
 		Args: args.String(), Env: env,
-		Config: []byte(`{"port": 15001, "skipNamespaces": ["kube-system"], "prevResult": {}}`),
+		Config: []byte(`{"port": 15001, "skipNamespaces": ["mesh-system"], "prevResult": {}}`),
 	})
 	return err
 }
@@ -33,6 +33,7 @@ func TestOtherPodsAreUnchanged(t *testing.T) {
 
 func TestOnlySkippedNamespacesStartWithoutTheAPI(t *testing.T) {
 	require.NoError(t, invoke(t, nil, `{"metadata": {"name": "kube-system"}}`))
+	require.NoError(t, invoke(t, nil, `{"metadata": {"name": "mesh-system"}}`))
 
 	err := invoke(t, nil, `{"metadata": {"name": "shop"}}`)
 	require.Error(t, err)

@@ -1,5 +1,5 @@
 # Runs the installer on each node. Remove it with "make uninstall". Deleting these objects instead leaves the plugin
-# active without credentials, so no pod outside skipNamespaces starts until you deploy again.
+# active without credentials, so only pods in skipped namespaces start until you deploy again.
 apiVersion: apps/v1
 kind: DaemonSet
 metadata:
@@ -26,7 +26,7 @@ spec:
           args:
             - install
             - -config
-            - '{"port": 15001, "skipNamespaces": ["kube-system"]}'
+            - '{"port": 15001, "skipNamespaces": []}'
           readinessProbe:
             exec: {command: [sidecar-redirect, ready]}
             periodSeconds: 5

@@ -148,6 +148,10 @@ func (a meshAuthor) testBadUpgrades(t *testing.T) {
 		a.edit(t, "mine.yaml", "[pods, namespaces]", "[pods]")
 		a.requireFailure(t, "make deploy", `(?s)namespaces.*lacks RBAC permissions`)
 	})
+	t.Run("the test pod is selected", func(t *testing.T) {
+		a.edit(t, "test-pod.yaml", "1337", "0")
+		a.requireFailure(t, "make deploy TIMEOUT=30", `(?s)needs its own user.*does not start on node2`)
+	})
 	t.Run("a rollback restores the rules", func(t *testing.T) {
 		a.edit(t, "mine.yaml", "[pods, namespaces]", "[pods, namespaces, nodes]")
 		a.edit(t, "mine.yaml", "serviceAccountName: mine-installer", "serviceAccountName: default")
