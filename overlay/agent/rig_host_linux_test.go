@@ -27,12 +27,13 @@ import (
 // test runs the real cnikit-agent of examples/bridge-vxlan. Everything is removed when the test ends, and a failed
 // test prints the agent's log.
 //
-// To test a finding, copy the model test below into the node_ file of its topic, and run it as root:
+// To test a finding, copy the model test below into the node_ file of its topic, or if in doubt into
+// node_findings_linux_test.go. Run it as root; the first run also builds the agent, which can take minutes:
 //
 //	go test ./overlay/agent -v -run TestAConflictingRouteIsReported
 //
-// If it is skipped, the output says what the machine lacks; most tests need br_netfilter. A test that takes seconds
-// starts with long(t) instead of t.Parallel(), and then runs only with CNIKIT_SCALE=1.
+// If it is skipped, the output says what the machine lacks; most tests need br_netfilter. A test that waits for a
+// timer or needs a cluster starts with long(t) instead of t.Parallel(), and then runs only with CNIKIT_SCALE=1.
 //
 // # Set up
 //
@@ -56,8 +57,9 @@ import (
 //
 // # Expect a finding
 //
-// Describe it with a code from internal/codes. Add its Subject, or values in its Text, but no sentences: TestWording
-// covers those. To learn the subject and level, search for the code's constant; no level usually means a warning.
+// Start with only a Code from internal/codes, because an omitted field matches anything. A temporary t.Fail() prints
+// the agent's log, with the finding's level and text. Then add its Subject, or values that its Text must contain, but
+// no sentences: TestWording covers those.
 //
 //	h.awaitFinding(t, f), h.awaitNoFinding(t, f)        // a warning or advisory, while the node is ready
 //	h.awaitOnlyFindings(t, f, g), h.awaitNoFindings(t)  // the complete list of these

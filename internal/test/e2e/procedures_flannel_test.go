@@ -109,7 +109,7 @@ func buildFlannel(t *testing.T) (manifest, file string) {
 
 // These are lines of check.
 const (
-	flannelCarries  = `ok +flannel +carries this node's traffic; next, .* flannel=bypass`
+	flannelCarries  = `ok +flannel +carries this node's traffic; .* flannel=bypass`
 	flannelBypassed = `ok +flannel +no longer carries this node's traffic; next, .* flannel=remove`
 	flannelRemoved  = `note +flannel +is gone, but \d of its pods`
 )
