@@ -46,7 +46,7 @@ func TestProgramsOfPlugins(t *testing.T) {
 		require.Equal(t, "1.1.0", firstVersion(out), "Nomad places bridge jobs only with 0.4.0 or later: %s", out)
 		require.Contains(t, string(out), map[string]string{
 			"cnikit-bridge": "bridge", "cnikit-ipam": "address", "cnikit-ptp": "routes", "cnikit-portmap": "ports",
-			"cnikit-loopback": "interface lo", "cnikit-bandwidth": "limits the bandwidth", "cnikit-notices": "reports pods",
+			"cnikit-loopback": "lo interface", "cnikit-bandwidth": "limits the bandwidth", "cnikit-notices": "reports pods",
 		}[name])
 	}
 }
