@@ -210,7 +210,7 @@ func protocolArguments(p *caseEnv) {
 		}
 	}
 
-	for _, args := range []string{"IgnoreUnknown=1;" + pod.String(), pod.String() + ";IgnoreUnknown=1"} {
+	for _, args := range []string{"IgnoreUnknown=1;" + pod.String(), "K8S_POD_NAME=web-0;IgnoreUnknown=1"} {
 		p.expectSuccess(fmt.Sprintf("ADD with CNI_ARGS=%q", args), p.newAddRequest("CNI_ARGS="+args))
 	}
 }
