@@ -16,7 +16,7 @@ jobs:
   publish:
     needs: ci
     runs-on: ubuntu-24.04
-    timeout-minutes: 45
+    timeout-minutes: 90
     permissions:
       contents: write # the release
       packages: write # the image and the chart

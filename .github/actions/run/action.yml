@@ -47,9 +47,11 @@ runs:
     - name: Prepare the runner
       shell: bash
       run: |
-        sudo rm -rf /usr/local/lib/android /usr/share/dotnet # Kubernetes needs the space
+        # GitHub promises only 14 GB, which is too little for the modules, the build cache and Kubernetes.
+        sudo rm -rf /usr/local/{lib/android,.ghcup} /usr/share/{dotnet,swift} /opt/hostedtoolcache/CodeQL
         sudo apt-get -qq update
-        sudo apt-get -qq -y install "linux-modules-extra-$(uname -r)"
+        # Ubuntu does not have this package for every kernel. A test fails if it lacks a module.
+        sudo apt-get -qq -y install "linux-modules-extra-$(uname -r)" || echo "::warning::no extra modules for $(uname -r)"
         sudo modprobe br_netfilter # the kernel does not load it on demand
         sudo sysctl -w kernel.apparmor_restrict_unprivileged_userns=0
     - name: Fetch the guest kernels, which come from Debian
