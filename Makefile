@@ -184,7 +184,7 @@ kernels = $(strip $(or \
 	$(if $(filter oldest-datapath bare,$(1)),6.1), \
 	$(if $(filter oldest-%,$(1)),5.10), \
 	$(if $(filter arm64,$(1)),6.12-arm64), \
-	$(if $(filter middle-datapath flowtable cnitest newest peers conformance,$(1)),6.12), \
+	$(if $(filter middle-datapath flowtable cnitest e2e newest peers conformance,$(1)),6.12), \
 	$(if $(filter datapath extension,$(1)),6.1 6.12 6.18 newest), \
 	$(if $(filter cni overlay rest,$(1)),5.10 6.1 6.12 6.18 newest)))
 
@@ -219,7 +219,8 @@ $(GUESTS:%=soak-%):
 soak-newest:
 	scripts/newest.sh
 soak-e2e: components # soak-outages and soak-policy run the rest of "make e2e" at full size
-	$(GO) test -C internal/test/e2e -v -p 1 -count=1 -timeout 40m -skip '^Test(Kubernetes|Policies)$$' $(TESTFLAGS) . ./chart ./cluster/...
+	$(GO) test -C internal/test/e2e -v -p 1 -count=1 -timeout 40m -skip '^Test(Kubernetes|Policies)$$' $(TESTFLAGS) . ./chart ./cluster
+	CNIKIT_SCALE=1 $(GO) test -C internal/test/e2e -v -count=1 $(TESTFLAGS) ./cluster/home
 soak-fuzz:
 	git grep -o '^func Fuzz\w*' -- '*_test.go' | while IFS=' :' read -r file _ name; do \
 		$(GO) test "./$${file%/*}" -run '^$$' -fuzz "^$$name$$" -fuzztime $(FUZZTIME) || exit; done

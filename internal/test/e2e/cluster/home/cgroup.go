@@ -30,7 +30,7 @@ type Hierarchies struct {
 // controllers of version 1 and a cgroup2 called unified.
 func FindHierarchies() (Hierarchies, error) {
 	var h Hierarchies
-	dirs, err := filepath.Glob(cgroupRoot + "/*") // of a pure cgroup2: cgroups and files, skipped below
+	dirs, err := filepath.Glob(cgroupRoot + "/*")
 	if err != nil {
 		return h, err
 	}
@@ -44,7 +44,9 @@ func FindHierarchies() (Hierarchies, error) {
 			return h, fmt.Errorf("find cgroups: %s: %w", root, err)
 		}
 		switch {
-		case slices.Contains(h.All, root) || h.V2 == cgroupRoot:
+		case slices.Contains(h.All, root):
+		case st.Type == unix.CGROUP2_SUPER_MAGIC && root == cgroupRoot: // the other entries are cgroups, which come and go
+			return Hierarchies{V2: root, All: []string{root}}, nil
 		case st.Type == unix.CGROUP2_SUPER_MAGIC:
 			h.V2, h.All = root, append(h.All, root)
 		case st.Type == unix.CGROUP_SUPER_MAGIC:
@@ -61,6 +63,12 @@ func FindHierarchies() (Hierarchies, error) {
 // own processes, which it opens: a cgroup with children must not have processes (cgroups(7),
 // "no internal processes").
 func (h Hierarchies) Create(name string) (*os.File, error) {
+	if h.V2 == cgroupRoot {
+		if err := enableControllers(); err != nil {
+			return nil, fmt.Errorf("make cgroup: %w", err)
+		}
+	}
+
 	for _, root := range h.All {
 		dir := filepath.Join(root, name)
 		if err := os.MkdirAll(dir, 0o755); err != nil {
@@ -75,6 +83,25 @@ func (h Hierarchies) Create(name string) (*os.File, error) {
 		return nil, fmt.Errorf("make cgroup: %w", err)
 	}
 	return os.Open(system)
+}
+
+// enableControllers enables the kubelet's controllers in the root cgroup, as runc does for any container. The kubelet
+// refuses to start without them, and systemd never enables hugetlb.
+func enableControllers() error {
+	available, err := os.ReadFile(cgroupRoot + "/cgroup.controllers")
+	if err != nil {
+		return err
+	}
+
+	for name := range strings.FieldsSeq(string(available)) {
+		if !slices.Contains([]string{"cpu", "cpuset", "hugetlb", "memory", "pids"}, name) {
+			continue
+		}
+		if err := os.WriteFile(cgroupRoot+"/cgroup.subtree_control", []byte("+"+name), 0); err != nil {
+			return fmt.Errorf("enable controller %s: %w", name, err)
+		}
+	}
+	return nil
 }
 
 // inheritCPUs copies the CPUs of the parent to a cpuset of version 1; a new cpuset is empty

@@ -2,14 +2,17 @@ package home
 
 import (
 	"context"
+	"os"
 	"os/exec"
 	"path/filepath"
+	"strings"
 	"syscall"
 	"testing"
 
 	"github.com/stretchr/testify/assert"
 	"github.com/stretchr/testify/require"
 
+	"github.com/cnikit/cnikit/internal/test/guest"
 	"github.com/cnikit/cnikit/internal/test/testenv"
 )
 
@@ -39,4 +42,25 @@ func TestCgroupsOfOneName(t *testing.T) {
 	require.NoError(t, h.Remove(t.Context(), "cnikit-e2e-test-*"))
 	require.ErrorContains(t, sleepers[1].Wait(), "killed")
 	require.NoError(t, h.Remove(t.Context(), "cnikit-e2e-test-*"), "nothing there is no error")
+}
+
+// A guest has only cgroup v2, as most machines do.
+func TestCgroupsInGuests(t *testing.T) {
+	guest.Test(t, "^TestCgroupHasTheControllersOfTheKubelet$", guest.Options{Kernel: guest.Usual})
+}
+
+func TestCgroupHasTheControllersOfTheKubelet(t *testing.T) {
+	testenv.InGuest(t)
+	likeSystemd := []byte("+cpu +memory +pids")
+	require.NoError(t, os.WriteFile(cgroupRoot+"/cgroup.subtree_control", likeSystemd, 0))
+	h, err := FindHierarchies()
+	require.NoError(t, err)
+
+	group, err := h.Create("node1")
+	require.NoError(t, err)
+	require.NoError(t, group.Close())
+
+	controllers, err := os.ReadFile(cgroupRoot + "/node1/cgroup.controllers")
+	require.NoError(t, err)
+	assert.ElementsMatch(t, []string{"cpu", "cpuset", "hugetlb", "memory", "pids"}, strings.Fields(string(controllers)))
 }
