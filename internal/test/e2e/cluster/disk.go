@@ -6,6 +6,7 @@ import (
 	"io/fs"
 	"os"
 	"path/filepath"
+	"slices"
 	"strings"
 
 	"golang.org/x/sys/unix"
@@ -20,6 +21,10 @@ type disk struct {
 
 // kept are the directories of a node that start empty and are kept.
 func kept() []string { return []string{"/opt", "/var/lib", "/var/log"} }
+
+// hidden are the directories in /etc that start empty, so that a node does not use the machine's pod network or run
+// its static pods.
+func hidden() []string { return []string{"/etc/cni", "/etc/containerd", "/etc/kubernetes"} }
 
 // settings returns the sysctls that the kubelet writes, with the values that it requires. The
 // node has files in place of these sysctls, because they belong to the machine and not to a
@@ -37,9 +42,15 @@ func settings() map[string]string {
 
 func newDisk(dir string) (disk, error) {
 	d := disk{dir}
-	for _, place := range append(kept(), "/etc", "/etc.work", "/proc/sys") {
+	for _, place := range slices.Concat(kept(), hidden(), []string{"/etc.work", "/proc/sys"}) {
 		if err := os.MkdirAll(d.path(place), 0o755); err != nil {
 			return d, fmt.Errorf("make disk: %w", err)
+		}
+	}
+
+	for _, place := range hidden() {
+		if err := unix.Setxattr(d.path(place), "trusted.overlay.opaque", []byte("y"), 0); err != nil {
+			return d, fmt.Errorf("make disk: hide the machine's %s: %w", place, err)
 		}
 	}
 	return d, nil

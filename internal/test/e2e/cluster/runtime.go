@@ -15,7 +15,8 @@ const (
 )
 
 // containerd24 returns a configuration of version 3. A process without CAP_SYS_RESOURCE
-// cannot lower an OOM score, so containerd must not try.
+// cannot lower an OOM score, so containerd must not try. Nor must it load its AppArmor
+// profile, which would outlive the cluster and apply to the machine's own pods.
 func containerd24(traceDir string) string {
 	return fmt.Sprintf(`version = 3
 oom_score = 0
@@ -33,6 +34,7 @@ disabled_plugins = [
 
 [plugins."io.containerd.cri.v1.runtime"]
   restrict_oom_score_adj = true
+  disable_apparmor = true
   enable_unprivileged_ports = false
 
   [plugins."io.containerd.cri.v1.runtime".cni]
@@ -63,6 +65,7 @@ disabled_plugins = [
 [plugins."io.containerd.grpc.v1.cri"]
   sandbox_image = %q
   restrict_oom_score_adj = true
+  disable_apparmor = true
   disable_tcp_service = true
 
   [plugins."io.containerd.grpc.v1.cri".cni]
