@@ -241,9 +241,20 @@ func TestDirectPath(t *testing.T) {
 	assert.Contains(t, state, "route ipv6 fd00:10:244:2::/64 via fd00:10:244:2:: ")
 	assert.NotContains(t, state, "neighbour 10.244.2.0")
 
+	// A write fails while the link is down, and is retried with onlink. That succeeds if the link came up in between.
+	onLink := strings.Replace(state, "metric 28299876", "metric 28299876 flags 4", 1)
+
 	t.Run("comes back after the underlay was down", func(t *testing.T) {
 		n.Run("ip link set eth0 down; ip link set eth0 up")
-		n.eventually("direct route", func() bool { return n.state() == state })
+		n.eventually("direct route", func() bool { return slices.Contains([]string{state, onLink}, n.state()) })
+		allReach(f.nodes...)
+	})
+
+	t.Run("works equally with onlink", func(t *testing.T) {
+		n.settled()
+		n.Run("ip route replace 10.244.2.0/24 via 192.0.2.2 dev eth0 onlink src 10.244.1.0 proto 155 metric 28299876")
+		n.settled()
+		assert.Equal(t, onLink, n.state())
 		allReach(f.nodes...)
 	})
 }
