@@ -74,6 +74,7 @@ func TestTheFirstConflistWaitsForTheSourceFilter(t *testing.T) {
 	h := newHost(t, nodeA(), nodeB())
 
 	owner := h.ns.Command(t.Context(), cnitest.Tool(t, "nft"), "-i")
+	owner.Env = append(owner.Environ(), "HOME="+t.TempDir()) // for its history file
 	commands, err := owner.StdinPipe()
 	require.NoError(t, err)
 	require.NoError(t, owner.Start())
