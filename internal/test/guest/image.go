@@ -23,7 +23,10 @@ func writeImage(file string, kernel *kernels.Kernel, initProgram string, o Optio
 			return err
 		}
 		run.Host, root = &wire.Host{Dir: dir, Modules: kernel.Modules(), Usr: kernel.Usr}, wire.Upper
-		caches := inherited("PATH", "HOME", "XDG_CACHE_HOME", "GOCACHE", "GOFLAGS", "GOMODCACHE", "GOPATH")
+		if kernel.Usr == "" { // otherwise the host's programs are for another architecture
+			run.Env = append(run.Env, inherited("PATH")...)
+		}
+		caches := inherited("HOME", "XDG_CACHE_HOME", "GOCACHE", "GOFLAGS", "GOMODCACHE", "GOPATH")
 		noBuilds := []string{"CGO_ENABLED=0", "GOPROXY=off", testenv.PrebuiltVariable + "=1"} // each would take minutes
 		run.Env = slices.Concat(run.Env, caches, noBuilds)
 		o.Modules = append([]string{"virtio_pci", "9pnet_virtio", "9p", "overlay"}, o.Modules...)
