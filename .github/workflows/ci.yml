@@ -48,7 +48,9 @@ jobs:
         with:
           cache: arm64
           # Guests need amd64. "make test" would add a cluster and the race detector, which the other job covers.
-          command: make lab && scripts/setup.sh test rules && CNIKIT_NO_GUESTS=1 CGO_ENABLED=0 go test -timeout 30m ./...
+          command: >-
+            make lab && scripts/setup.sh test rules &&
+            CNIKIT_NO_GUESTS=1 CGO_ENABLED=0 GOFLAGS=-buildvcs=false go test -vet=off -count=1 -timeout 30m ./...
 
   tutorial:
     runs-on: ubuntu-24.04 # it has Docker, kind and kubectl
