@@ -26,7 +26,7 @@ runs:
         go-version-file: ${{ inputs.go == '' && '.github/go-version' || '' }}
         cache: false # it would share one cache between all jobs
     - name: Cache modules and compiled code
-      uses: actions/cache@0057852bfaa89a56745cba8c7296529d2fc39830 # v4.3.0
+      uses: actions/cache@27d5ce7f107fe9357f9df03efb73ab90386fccae # v5.0.5
       with:
         path: |
           ~/.cache/go-build
@@ -35,7 +35,7 @@ runs:
         restore-keys: go-${{ inputs.cache }}-${{ steps.go.outputs.go-version }}-
     - name: Cache guest kernels, helm and the programs of Kubernetes
       if: contains(inputs.cache, 'tests')
-      uses: actions/cache@0057852bfaa89a56745cba8c7296529d2fc39830 # v4.3.0
+      uses: actions/cache@27d5ce7f107fe9357f9df03efb73ab90386fccae # v5.0.5
       with:
         path: |
           ~/.cache/cnikit/e2e
