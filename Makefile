@@ -33,6 +33,9 @@ NESTED := $(wildcard internal/*/*/go.mod internal/*/*/*/go.mod)
 # A clone that root builds for another owner has no readable version stamp.
 export GOFLAGS ?= -buildvcs=false
 
+# On Debian, a user's PATH lacks the directories of nft and bridge, and the README's sudo command passes it on to root.
+export PATH := $(PATH):/usr/sbin:/sbin
+
 # Under sudo, the clone's owner gets the built files and caches back, also after a failure.
 RESTORE_OWNER := $(if $(SUDO_UID),trap scripts/restore-owner.sh EXIT;)
 
