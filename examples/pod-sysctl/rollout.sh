@@ -195,8 +195,22 @@ try_first_node() {
 	delete_test_pod
 }
 
+api_answers() { kube get daemonset "$name" --ignore-not-found >/dev/null 2>&1; }
+
+# roll_back waits for the API server, because its outage may be why the release failed.
 roll_back() {
 	echo "Rolling back $node. No other node was changed." >&2
+	await api_answers || true
+
+	# On the left of "||", the shell would carry on after a failed step.
+	set +e
+	(set -e && restore_node)
+	status=$?
+	[ "$status" = 0 ] || fail "The rollback is incomplete, so $node may still have the new release." \
+		"Deploy a working release with NODE=$node, or uninstall."
+}
+
+restore_node() {
 	delete_test_pod || true
 	started=$(on_node get pods -l "$installers" -o 'jsonpath={..containerID}')
 
