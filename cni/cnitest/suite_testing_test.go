@@ -193,6 +193,7 @@ func TestVanishNamesOpenHandles(t *testing.T) {
 
 func TestLifecycleFindsLeftovers(t *testing.T) {
 	t.Parallel()
+	testenv.NetAdmin(t)
 	var l *cnitest.Lifecycle
 	calls := 0
 	littering := handler{passing(), func(inv cni.Invocation, out []byte, err error) ([]byte, error) {

@@ -22,6 +22,7 @@ func target(t *testing.T, config string) cnitest.Target {
 }
 
 func TestAddChangesThePodAndCheckNoticesDrift(t *testing.T) {
+	cnitest.Need(t)
 	const key = "net.ipv4.tcp_keepalive_time"
 	calls := cnitest.NewLifecycle(t, target(t, conf))
 	pod, err := netif.Open(calls.Container().Path())

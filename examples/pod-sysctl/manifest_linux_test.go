@@ -94,6 +94,7 @@ func TestManifestInstallsThePlugin(t *testing.T) {
 
 // Some mistakes pass validation, and only a kernel rejects them.
 func TestManifestHasAWorkingConfiguration(t *testing.T) {
+	cnitest.Need(t)
 	args := readManifest(t).Containers[0].Args
 	keys := map[string]any{"name": "net", "type": plugin().Type}
 	require.NoError(t, json.Unmarshal([]byte(args[slices.Index(args, "-config")+1]), &keys))

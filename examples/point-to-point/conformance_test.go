@@ -54,6 +54,7 @@ func TestTheConflistSuitsThePlugin(t *testing.T) {
 }
 
 func TestTheNetworkAttachmentWorks(t *testing.T) {
+	cnitest.Need(t)
 	text, err := os.ReadFile("network-attachment.yaml")
 	require.NoError(t, err)
 	var attachment struct{ Spec struct{ Config string } }

@@ -24,6 +24,7 @@ func target(t *testing.T, config string) cnitest.Target {
 }
 
 func TestConnectionsReachTheProxy(t *testing.T) {
+	cnitest.Need(t)
 	cnitest.Tool(t, "nft")
 	calls := cnitest.NewLifecycle(t, target(t, conf))
 	_, err := calls.Add()
