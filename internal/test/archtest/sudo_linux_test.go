@@ -56,3 +56,14 @@ func TestSudoReturnsOnlyBuiltFilesToTheUser(t *testing.T) {
 		assert.Equal(t, owner, stat.Uid, name)
 	}
 }
+
+// The README's sudo command passes on the user's PATH, which on Debian lacks the directory of nft.
+func TestMakeAddsTheSystemDirectoriesToPATH(t *testing.T) {
+	recipe := exec.CommandContext(t.Context(), testenv.Tool(t, "make"), "-s", "--eval", "path: ; printenv PATH", "path")
+	recipe.Dir = root(t)
+	recipe.Env = []string{"PATH=/usr/bin:/bin"}
+
+	out, err := recipe.Output()
+	require.NoError(t, err)
+	assert.Equal(t, "/usr/bin:/bin:/usr/sbin:/sbin\n", string(out))
+}
