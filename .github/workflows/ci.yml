@@ -17,7 +17,7 @@ concurrency:
 jobs:
   checks:
     runs-on: ubuntu-24.04
-    timeout-minutes: 150 # for a first run without caches, on the two cores of a private repository
+    timeout-minutes: 150 # for a first run without caches, even on two cores
     strategy:
       fail-fast: false
       matrix:
