@@ -147,6 +147,9 @@ func (s *programs) inspect(ctx context.Context, name string, r record) (*program
 	if errors.Is(err, fs.ErrNotExist) { // deleted in the meantime
 		return nil, nil
 	}
+	if lockedOut(modeOf(info), err) && r.Files[name].Installed != nil && !s.fallback { // repaired whatever its content
+		return &program{mode: modeOf(info), size: info.Size(), ownership: ours}, nil
+	}
 	if err != nil {
 		return nil, fmt.Errorf("inspect executable: %w", err)
 	}

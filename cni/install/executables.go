@@ -182,7 +182,7 @@ const executable fs.FileMode = 0o755
 
 // A program is the wanted or observed state of an executable.
 type program struct {
-	digest    string // SHA-256 in hexadecimal; empty for an observed file that is not regular
+	digest    string // SHA-256 in hexadecimal; empty for an observed file that is unreadable or not regular
 	mode      fs.FileMode
 	size      int64  // bytes
 	version   string // from its build information; empty for scripts

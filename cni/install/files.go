@@ -135,6 +135,10 @@ func (s *store) Observe(context.Context) (map[string]File, error) {
 	seen := map[string]File{}
 	for _, name := range slices.DeleteFunc(names, s.mayBeInUse) {
 		f, err := read(s.path(name))
+		if lockedOut(f.Mode, err) && s.merge == nil { // a shared file may have content that we must keep
+			err = nil
+		}
+
 		switch {
 		case errors.Is(err, fs.ErrNotExist): // gone since the listing
 		case err != nil:
@@ -167,6 +171,12 @@ func read(path string) (File, error) {
 
 	content, err := os.ReadFile(path)
 	return File{Content: content, Mode: modeOf(info)}, err
+}
+
+// lockedOut reports whether a read failed because the file's mode denies it even to the owner. Root gets that error too
+// without CAP_DAC_OVERRIDE. Such a file can still be replaced.
+func lockedOut(mode fs.FileMode, err error) bool {
+	return errors.Is(err, fs.ErrPermission) && mode != 0 && mode&0o400 == 0
 }
 
 // sharedPatience is how long another program may take to replace a file by deleting or truncating it first, as mv does

@@ -36,3 +36,25 @@ func TestMergeWaitsForAnotherWriter(t *testing.T) {
 		})
 	}
 }
+
+// Root can read these files, and other users cannot. Neither may lose their content.
+func TestUnreadableFilesOfOthersStay(t *testing.T) {
+	s := newSite(t)
+	for _, n := range []string{plugin, "shared"} {
+		put(t, filepath.Join(s.dir, n), "theirs", 0)
+	}
+	files, err := NewFiles("shared", s.dir, Options{
+		Names: []string{"shared"},
+		Merge: func(_, present File) File { return File{Content: present.Content} },
+	})
+	require.NoError(t, err)
+	files.Replace(map[string]File{"shared": {}})
+
+	round(t, files)
+	require.Error(t, s.open(t).Install(t.Context()))
+
+	for _, n := range []string{plugin, "shared"} {
+		require.NoError(t, os.Chmod(filepath.Join(s.dir, n), executable))
+		s.has(t, n, "theirs")
+	}
+}
