@@ -41,7 +41,7 @@ func TestFeaturesNextToEachOther(t *testing.T) {
 			for hook, pastable := range features() {
 				runSome(t, 11, strings.TrimPrefix(suffix, "_")+"/"+hook+" around "+original, func(t *testing.T) {
 					if pair := []string{original, hook}; slices.Contains(pair, "loops") || slices.Contains(pair, "dynptr") {
-						testenv.Since(t, 6, 4, "an iterator, or a dynptr of a packet,")
+						testenv.Since(t, 6, 4, "an iterator, or a dynptr of a packet")
 					}
 					f := featured{kind: k, original: only(from, original+suffix), hook: only(from, hook+suffix), pastable: pastable}
 					f.compare(t, datapath.Auto, datapath.Options{})

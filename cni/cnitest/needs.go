@@ -13,7 +13,9 @@ import (
 func Need(t testing.TB, kinds ...string) {
 	t.Helper()
 	testenv.NetAdmin(t)
-	testenv.Need(t, "network namespaces", Supports(kinds...))
+	for _, kind := range kinds {
+		testenv.Kernel(t, testenv.Feature(kind))
+	}
 }
 
 // NeedRoot declares that a test mounts the objects that it creates, as [CreateNamespace]

@@ -14,6 +14,7 @@ import (
 	"testing"
 
 	"github.com/cnikit/cnikit/cni"
+	"github.com/cnikit/cnikit/internal/test/testenv"
 )
 
 // seedVariable is the environment variable with the seed for [Run].
@@ -83,8 +84,8 @@ func (x *suite) logSummary(t *testing.T, outcomes []Outcome) {
 func testSuite(t testing.TB, target Target, o Options) *suite {
 	t.Helper()
 	x, err := newSuite(t.Context(), target, o, context.WithTimeout)
-	if errors.Is(err, errNoNamespaces) && os.Getenv("CI") != "true" {
-		t.Skip(err)
+	if errors.Is(err, errNoNamespaces) {
+		testenv.Need(t, testenv.Namespaces, err)
 	}
 	if err != nil {
 		t.Fatal(err)

@@ -86,7 +86,7 @@ func needOffload(t *testing.T) {
 
 	const rules = "table inet t { flowtable f { hook ingress priority 0; }; chain c { flow add @f; }; }"
 	probe := rig.NewNamespace(t).Command(t.Context(), cnitest.Tool(t, "nft"), rules)
-	testenv.Optional(t, "flowtables", probe.Run())
+	testenv.Optional(t, "flowtables", "flowtable", probe.Run())
 }
 
 // readCounter returns the first number that a pattern finds in a file of /proc/net.

@@ -59,6 +59,25 @@ func Peers(t testing.TB, pkgs ...string) string {
 	return filepath.Dir(buildPrograms(t, peers+" "+strings.Join(pkgs, " "), peers, env, pkgs...)[0])
 }
 
+// Releases returns the commits and tags that this commit must stay compatible with, oldest first.
+func Releases(t testing.TB) []string {
+	t.Helper()
+	list := exec.Command(above(t, filepath.Join("scripts", "releases.sh")))
+	list.Stderr = t.Output()
+	out, err := list.Output()
+	if err != nil {
+		t.Fatalf("list the releases, which needs a clone: %v", err)
+	}
+	return strings.Fields(string(out))
+}
+
+// LastRelease returns the last of the [Releases]. Tests of the others belong in [Soak], because each is compiled anew.
+func LastRelease(t testing.TB) string {
+	t.Helper()
+	all := Releases(t)
+	return all[len(all)-1]
+}
+
 // Released runs a shell script in the tree of an earlier commit, and returns $BIN, into which the script has built
 // programs. $TESTS is the test's directory. The programs are cached as in [Build].
 func Released(t testing.TB, commit, script string) string {
@@ -132,6 +151,7 @@ func buildOnce(t testing.TB, dir, from string, env []string, pkgs ...string) {
 		append([]string{"build", "-C", from, "-ldflags=-w", "-o", dir + string(filepath.Separator)}, pkgs...)...)
 	build.Env = append(append(os.Environ(), "CGO_ENABLED=0", "GOGC=400"), env...) // memory for speed
 	if out, err := build.CombinedOutput(); err != nil {
+		Downloads(t, string(out))
 		t.Fatalf("build %s: %v\n%s", strings.Join(pkgs, " "), err, out)
 	}
 	openSources(t, from, build.Env, pkgs)

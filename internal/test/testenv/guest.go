@@ -1,6 +1,7 @@
 package testenv
 
 import (
+	"errors"
 	"os"
 	"runtime"
 	"testing"
@@ -22,7 +23,7 @@ func Guest(t testing.TB) string {
 		t.Skip("guests are not asked for: make guest, or CNIKIT_SCALE=1 go test")
 	}
 	if runtime.GOOS != "linux" || runtime.GOARCH != "amd64" {
-		unmet(t, "the test runs guests, which are amd64 on Linux on amd64 alone")
+		Need(t, "Linux on amd64, to run guests", errors.New("this is "+runtime.GOOS+"/"+runtime.GOARCH))
 		return ""
 	}
 	return Tool(t, "qemu-system-x86_64")

@@ -28,7 +28,7 @@ func Before(major, minor int) bool {
 func Since(t testing.TB, major, minor int, feature string) {
 	t.Helper()
 	if Before(major, minor) {
-		skip(t, fmt.Sprintf("%s needs Linux %d.%d", feature, major, minor))
+		requirement{what: fmt.Sprintf("Linux %d.%d", major, minor), remedy: useOtherKernel}.skip(t, "it uses "+feature)
 	}
 }
 
@@ -45,11 +45,11 @@ func Probed(t testing.TB, major, minor int, feature string, err error) {
 }
 
 // Optional declares that the test needs a feature that any kernel may be built without; err is the result of trying it.
-// Without it the test is skipped, even with CI=true, so a guest must run the test too.
-func Optional(t testing.TB, feature string, err error) {
+// Without it the test is skipped, even with CI=true, so the given part of "make soak" must run it in a guest.
+func Optional(t testing.TB, feature, part string, err error) {
 	t.Helper()
 	if err != nil {
-		skip(t, "the kernel lacks "+feature)
+		requirement{"a kernel with " + feature, runSoakPart, part}.skip(t, err)
 	}
 }
 
@@ -65,6 +65,6 @@ func BridgeNetfilter(t testing.TB) {
 	t.Helper()
 	NetAdmin(t)
 	if !HasBridgeNetfilter() {
-		unmet(t, "the test needs the module br_netfilter; load it with modprobe")
+		requirement{"the module br_netfilter", loadModule, "br_netfilter"}.unmet(t, "load it with modprobe")
 	}
 }

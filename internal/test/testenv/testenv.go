@@ -3,7 +3,6 @@ package testenv
 import (
 	"context"
 	"errors"
-	"fmt"
 	"io/fs"
 	"os"
 	"os/exec"
@@ -11,42 +10,46 @@ import (
 	"reflect"
 	"slices"
 	"strconv"
-	"strings"
 	"testing"
 )
-
-// unmet ends the test: skipped locally, failed with CI=true.
-func unmet(t testing.TB, format string, args ...any) {
-	t.Helper()
-	if os.Getenv("CI") == "true" {
-		t.Fatalf("with CI=true every test must run, but: "+format, args...)
-	}
-	skip(t, fmt.Sprintf(format, args...))
-}
-
-// SkipsVariable names a file that gets a line for each test that this machine cannot run, with the reason.
-// go test prints skips only with -v, so scripts/test.sh counts these lines.
-const SkipsVariable = "CNIKIT_SKIPS"
-
-// skip skips a test that was asked for, but that this machine cannot run.
-func skip(t testing.TB, reason string) {
-	t.Helper()
-	firstLine, _, _ := strings.Cut(reason, "\n")
-	// A child process of a test may run as a user who cannot open the file.
-	if file, err := os.OpenFile(os.Getenv(SkipsVariable), os.O_WRONLY|os.O_APPEND|os.O_CREATE, 0o600); err == nil {
-		fmt.Fprintln(file, firstLine)
-		_ = file.Close()
-	}
-	t.Skip(reason)
-}
 
 // Need declares a requirement that a fixture has tested: err is the result of the test,
 // nil if the requirement is met.
 func Need(t testing.TB, what string, err error) {
 	t.Helper()
-	if err != nil {
-		unmet(t, "the test needs %s: %v", what, err)
+	if errors.Is(err, errors.ErrUnsupported) {
+		requirement{what: what, remedy: useOtherKernel}.unmet(t, err)
+	} else if err != nil {
+		requirement{what: what, remedy: becomeRoot}.unmet(t, err)
 	}
+}
+
+// Namespaces is what [Root] and [NetAdmin] need.
+const Namespaces = "root or a user namespace (unshare -rnm)"
+
+// SecondUser declares that the test acts as another user, whom an ordinary user's namespace doesn't have.
+func SecondUser(t testing.TB) {
+	t.Helper()
+	Root(t)
+	Need(t, "a second user", os.Chown(t.TempDir(), 65534, 65534))
+}
+
+// UserNamespaces declares that a program of the test creates a user namespace, which a machine may forbid to everyone
+// or to all but root. The arguments are the start of that program's command line, such as a setpriv.
+func UserNamespaces(t testing.TB, through ...string) {
+	t.Helper()
+	probe := slices.Concat(through, []string{Tool(t, "unshare"), "-rnm", "true"})
+	Need(t, "user namespaces", exec.Command(probe[0], probe[1:]...).Run())
+}
+
+// RealTempDir is t.TempDir without symbolic links, for a test that expects to see the path again after it was resolved.
+func RealTempDir(t testing.TB) string {
+	t.Helper()
+	dir, err := filepath.EvalSymlinks(t.TempDir())
+	if err != nil {
+		t.Fatal(err)
+	}
+	return dir
 }
 
 // kernelTier skips a test of the kernel tier when only the unit tier is requested ("go
@@ -70,7 +73,7 @@ func Tool(t testing.TB, name string) string {
 			return path
 		}
 	}
-	unmet(t, "the test needs the executable %q, which is not installed", name)
+	requirement{"the executable " + strconv.Quote(name), installProgram, name}.unmet(t, "it is not installed")
 	return ""
 }
 

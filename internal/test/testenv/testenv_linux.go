@@ -34,7 +34,7 @@ func Root(t testing.TB) {
 	kernelTier(t)
 	dir, err := os.MkdirTemp("", "cnikit-probe-")
 	if errors.Is(err, fs.ErrPermission) { // the owner of the directory may be a part of the problem
-		Need(t, "root (or unshare -rnm)", err)
+		Need(t, Namespaces, err)
 	}
 	if err != nil {
 		t.Fatalf("make directory for probing: %v", err)
@@ -42,7 +42,7 @@ func Root(t testing.TB) {
 	defer func() { _ = os.Remove(dir) }()
 	path := filepath.Join(dir, "ns")
 	ns, err := netns.Create(path)
-	Need(t, "root (or unshare -rnm)", err)
+	Need(t, Namespaces, err)
 	_ = ns.Close()
 	if err := netns.Remove(path); err != nil {
 		t.Fatalf("clean up after probing: %v", err)
@@ -55,7 +55,7 @@ func NetAdmin(t testing.TB) {
 	t.Helper()
 	kernelTier(t)
 	ns, err := netns.New()
-	Need(t, "root or a user namespace (unshare -rn)", err)
+	Need(t, Namespaces, err)
 	_ = ns.Close()
 }
 
@@ -63,7 +63,7 @@ func NetAdmin(t testing.TB) {
 func RealRoot(t testing.TB) {
 	t.Helper()
 	kernelTier(t)
-	Need(t, "root, to load eBPF programs", loadProgram(""))
+	Need(t, "root outside user namespaces, as for eBPF", loadProgram(""))
 }
 
 // BPF declares that the test loads the programs of package datapath. It needs [RealRoot] and the eBPF of Linux 6.1.
@@ -72,6 +72,33 @@ func BPF(t testing.TB) {
 	RealRoot(t)
 	const callNewestHelper = "\x85\x00\x00\x00\xd0\x00\x00\x00" // bpf_ktime_get_tai_ns
 	Probed(t, 6, 1, "the eBPF datapath", loadProgram(callNewestHelper))
+}
+
+// RunDir declares that the test creates files in /run, and returns a temporary directory there. "make test" gives a
+// user namespace its own /run, but "unshare -rnm" does not.
+func RunDir(t testing.TB) string {
+	t.Helper()
+	NetAdmin(t)
+	dir, err := os.MkdirTemp("/run", "cnikit-test-")
+	Need(t, "a writable /run, as in make test", err)
+
+	t.Cleanup(func() {
+		if err := os.RemoveAll(dir); err != nil {
+			t.Error(err)
+		}
+	})
+	return dir
+}
+
+// WireGuardGo declares that the test runs wireguard-go, and returns its path.
+func WireGuardGo(t testing.TB) string {
+	t.Helper()
+	tun, err := os.OpenFile("/dev/net/tun", os.O_RDWR, 0)
+	Need(t, "access to /dev/net/tun", err)
+	_ = tun.Close()
+
+	RunDir(t) // for its sockets
+	return filepath.Join(Peers(t, "golang.zx2c4.com/wireguard"), "wireguard")
 }
 
 // WithoutPerfmon calls f on a thread that has only CAP_BPF and CAP_NET_ADMIN. The verifier then guards against leaks of
@@ -263,7 +290,7 @@ func own(t testing.TB, needs func(testing.TB), attr *syscall.SysProcAttr) bool {
 	cmd.SysProcAttr = attr
 	out, err := cmd.CombinedOutput()
 	if cmd.Process == nil {
-		unmet(t, "the test needs namespaces of its own: %v", err)
+		Need(t, "namespaces of its own", err)
 		return false
 	}
 	if err == nil && strings.Contains(string(out), "--- SKIP: "+t.Name()+" (") {

@@ -14,7 +14,7 @@ func Root(t testing.TB) { NetAdmin(t) }
 func NetAdmin(t testing.TB) {
 	t.Helper()
 	kernelTier(t)
-	unmet(t, "the test needs Linux")
+	Need(t, "Linux", errors.ErrUnsupported)
 }
 
 // RealRoot is like [NetAdmin].
@@ -26,7 +26,7 @@ func BPF(t testing.TB) { NetAdmin(t) }
 // OwnUser always reports an unmet requirement on this platform.
 func OwnUser(t testing.TB) bool {
 	t.Helper()
-	unmet(t, "the test needs Linux")
+	Need(t, "Linux", errors.ErrUnsupported)
 	return false
 }
 

@@ -39,6 +39,11 @@ func TestSubject(t *testing.T) {
 		testenv.Probed(t, 99, 0, "teleporting", nil)
 	case "overdue":
 		testenv.Probed(t, 2, 6, "teleporting", errors.ErrUnsupported)
+	case "path":
+		testenv.Need(t, "a file", os.Remove(filepath.Join(t.TempDir(), "absent")))
+	case "known tool":
+		t.Setenv("PATH", "")
+		testenv.Tool(t, "llvm-strip")
 	case "scale":
 		testenv.Scale(t, 1)
 	case "long":
@@ -112,12 +117,26 @@ func TestTheRunningKernelDecides(t *testing.T) {
 
 	reasons, err := os.ReadFile(skips)
 	require.NoError(t, err)
-	assert.Equal(t, "teleporting needs Linux 99.0\n", string(reasons))
+	assert.Equal(t, "Linux 99.0\tkernel\t\n", string(reasons))
+}
+
+func TestSummaryHasOneLineForEachReason(t *testing.T) {
+	testenv.NetAdmin(t)
+	skips := filepath.Join(t.TempDir(), "skips")
+	for _, name := range []string{"path", "known tool", "path"} {
+		run(t, "", name, "env", testenv.SkipsVariable+"="+skips)
+	}
+
+	out, err := exec.Command("sh", "-c", `../../../scripts/skips.sh userns <"$0"`, skips).CombinedOutput()
+	require.NoError(t, err, "%s", out)
+	assert.Regexp(t, `^.*: 3\n +2 need a file: .*make test.*\n +1 need .*llvm-strip.*apt-get install llvm &&.*\n$`,
+		string(out))
 }
 
 // Without rights the kernel tier is skipped, or fails in CI; -short always skips it.
 func TestRights(t *testing.T) {
-	testenv.Root(t)
+	testenv.SecondUser(t)
+	testenv.RealRoot(t)
 	nobody := []string{
 		testenv.Tool(t, "setpriv"), "--reuid=65534", "--regid=65534", "--clear-groups",
 		"--bounding-set=-all", "--no-new-privs",
@@ -141,6 +160,7 @@ func TestRights(t *testing.T) {
 		})
 	}
 	t.Run("root is not met in a user namespace without mounts", func(t *testing.T) {
+		testenv.UserNamespaces(t)
 		out := run(t, "", "root", testenv.Tool(t, "unshare"), "-rn")
 		assert.Contains(t, out, "--- SKIP: TestSubject")
 		assert.Contains(t, run(t, "", "netadmin", testenv.Tool(t, "unshare"), "-rn"), "went on")
@@ -291,10 +311,10 @@ func TestSection(t *testing.T) {
 func TestOwnUserKeepsAccessToOtherUsersFiles(t *testing.T) {
 	const variable = "CNIKIT_TESTENV_HOME"
 	if os.Getenv(variable) == "" {
-		testenv.Root(t)
+		testenv.SecondUser(t)
 		home := filepath.Join(t.TempDir(), "home")
 		require.NoError(t, os.Mkdir(home, 0o750))
-		testenv.Need(t, "a second user", os.Chown(home, 1001, 1001))
+		require.NoError(t, os.Chown(home, 1001, 1001))
 		t.Setenv(variable, home)
 	}
 
