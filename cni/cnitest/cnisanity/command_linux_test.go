@@ -7,6 +7,7 @@ import (
 	"os"
 	"os/exec"
 	"path/filepath"
+	"slices"
 	"strings"
 	"syscall"
 	"testing"
@@ -28,7 +29,7 @@ func install(t *testing.T, scripts map[string]string) installed {
 	testenv.Kernel(t, testenv.Bridge, testenv.Veth)
 	mask := syscall.Umask(0o022)
 	t.Cleanup(func() { syscall.Umask(mask) })
-	dir := t.TempDir()
+	dir := testenv.RealTempDir(t)
 	for _, d := range []string{dir, filepath.Dir(dir)} { // the second directory also belongs to the test
 		require.NoError(t, os.Chmod(d, 0o755))
 	}
@@ -76,21 +77,36 @@ func (i installed) run(t *testing.T, change func(*exec.Cmd), args ...string) ran
 	return got
 }
 
-// withoutRights runs a command without any privileges: as another user, or, if only root exists,
-// as in a user namespace, without capabilities.
+// asOrdinaryUser returns the start of a command line that runs a program as an ordinary user, who may create a user
+// namespace. Where only root exists, it drops all capabilities but the one that root needs for that.
+func asOrdinaryUser(t *testing.T) []string {
+	t.Helper()
+	ids, err := os.ReadFile("/proc/self/uid_map")
+	require.NoError(t, err)
+	setpriv := testenv.Tool(t, "setpriv")
+	prefix := []string{setpriv, "--bounding-set=-all,+setfcap", "--inh-caps=-all"}
+	if strings.Contains(string(ids), "4294967295") {
+		prefix = []string{setpriv, "--reuid=65534", "--regid=65534", "--clear-groups"}
+	}
+
+	testenv.UserNamespaces(t, prefix...)
+	return prefix
+}
+
+// withoutRights runs a command with [asOrdinaryUser].
 func withoutRights(t *testing.T) func(*exec.Cmd) {
 	t.Helper()
-	users, err := os.ReadFile("/proc/self/uid_map")
-	require.NoError(t, err)
+	prefix := asOrdinaryUser(t)
 	return func(cmd *exec.Cmd) {
-		switch {
-		case os.Geteuid() != 0:
-		case strings.Contains(string(users), "4294967295"):
-			cmd.SysProcAttr = &syscall.SysProcAttr{Credential: &syscall.Credential{Uid: 65534, Gid: 65534}}
-		default:
-			withoutCapabilities(t, cmd)
-		}
+		cmd.Args = slices.Concat(prefix, []string{cmd.Path}, cmd.Args[1:])
+		cmd.Path = prefix[0]
 	}
+}
+
+// users returns the ways to run the command, by the name of their subtest.
+func users() map[string]func(*testing.T) func(*exec.Cmd) {
+	asRoot := func(*testing.T) func(*exec.Cmd) { return nil }
+	return map[string]func(*testing.T) func(*exec.Cmd){"root": asRoot, "without root": withoutRights}
 }
 
 func withoutCapabilities(t *testing.T, cmd *exec.Cmd) {
@@ -170,11 +186,11 @@ func TestExaminesABrokenPlugin(t *testing.T) {
 	here := install(t, map[string]string{"noisy": noisy})
 	require.NoError(t, os.Mkdir(here.path("out"), 0o755))
 	require.NoError(t, os.Chmod(here.path("out"), 0o777))
-	for name, change := range map[string]func(*exec.Cmd){"root": nil, "without root": withoutRights(t)} {
+	for name, change := range users() {
 		t.Run(name, func(t *testing.T) {
 			t.Cleanup(func() { require.NoError(t, os.RemoveAll(here.path("out/report.json"))) })
 			t.Cleanup(func() { require.NoError(t, os.RemoveAll(here.path("out/report.xml"))) })
-			got := here.run(t, change, "-plugin", "./noisy", "-conf", "noisy.conf", "-profile", "ipam",
+			got := here.run(t, change(t), "-plugin", "./noisy", "-conf", "noisy.conf", "-profile", "ipam",
 				"-run", "^(protocol|version)/", "-seed", "5", "-json", "out/report.json", "-junit", "out/report.xml")
 			require.Equal(t, exitBroken, got.status)
 			require.Contains(t, got.stdout, "BROKEN protocol/result\n")
@@ -213,9 +229,9 @@ func TestDevices(t *testing.T) {
 		map[string]string{"looking": "cat > /dev/null\nls /sys/class/net > \"$(dirname \"$0\")/out/devices\"\n"})
 	require.NoError(t, os.Mkdir(here.path("out"), 0o755))
 	require.NoError(t, os.Chmod(here.path("out"), 0o777))
-	for name, change := range map[string]func(*exec.Cmd){"root": nil, "without root": withoutRights(t)} {
+	for name, change := range users() {
 		t.Run(name, func(t *testing.T) {
-			here.run(t, change, "-plugin", "./looking", "-conf", "looking.conf", "-run", "^version/answer$")
+			here.run(t, change(t), "-plugin", "./looking", "-conf", "looking.conf", "-run", "^version/answer$")
 			devices, err := os.ReadFile(here.path("out/devices"))
 			require.NoError(t, err)
 			require.Equal(t, []string{"cable", "eth0", "lo"}, strings.Fields(string(devices)))
@@ -384,6 +400,7 @@ func TestReportsThatNothingWasExamined(t *testing.T) {
 // TestUserNamespaceRefused checks that the message names the setting.
 func TestUserNamespaceRefused(t *testing.T) {
 	here := install(t, nil)
+	testenv.UserNamespaces(t)
 	got := here.run(t, func(cmd *exec.Cmd) {
 		withoutCapabilities(t, cmd)
 		script := `echo 0 > /proc/sys/user/max_user_namespaces && exec "$@"`

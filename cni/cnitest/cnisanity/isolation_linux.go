@@ -279,6 +279,8 @@ func hide(dir string, needed []string) error {
 		kept[path] = fd
 	}
 
+	links := linksOnTheWay(dir, needed)
+
 	mode := "mode=755"
 	if filepath.Base(dir) == "tmp" {
 		mode = "mode=1777"
@@ -290,6 +292,35 @@ func hide(dir string, needed []string) error {
 	for _, path := range slices.Sorted(maps.Keys(kept)) { // a directory comes before its content
 		if err := showAgain(kept[path], path); err != nil {
 			return fmt.Errorf("keep %s: %w", path, err)
+		}
+	}
+	return restoreLinks(links)
+}
+
+// linksOnTheWay returns the symbolic links below dir through which the paths lead, with their final targets.
+func linksOnTheWay(dir string, paths []string) map[string]string {
+	links := map[string]string{}
+	for _, path := range paths {
+		for path, _ = filepath.Abs(path); path != filepath.Dir(path); path = filepath.Dir(path) {
+			parent, _ := resolvePath(filepath.Dir(path)) // if this fails, so does the next
+			target, err := resolvePath(path)
+			link := filepath.Join(parent, filepath.Base(path))
+			if err == nil && link != target && strings.HasPrefix(link, dir+"/") {
+				links[link] = target
+			}
+		}
+	}
+	return links
+}
+
+// restoreLinks creates the links that are not visible again as part of a directory.
+func restoreLinks(links map[string]string) error {
+	for link, target := range links {
+		if err := os.MkdirAll(filepath.Dir(link), 0o755); err != nil {
+			return err
+		}
+		if err := os.Symlink(target, link); err != nil && !errors.Is(err, os.ErrExist) {
+			return err
 		}
 	}
 	return nil

@@ -64,9 +64,7 @@ func sleeping(t *testing.T, mark string) (found []string) {
 // TestProcessesStayInside checks that the plugin's remaining processes end with the
 // examination, and that the plugin does not see processes of the machine.
 func TestProcessesStayInside(t *testing.T) {
-	for name, change := range map[string]func(*testing.T) func(*exec.Cmd){
-		"root": func(*testing.T) func(*exec.Cmd) { return nil }, "without root": withoutRights,
-	} {
+	for name, change := range users() {
 		t.Run(name, func(t *testing.T) {
 			here, mark, victim := escapes(t)
 			got := here.run(t, change(t), "-plugin", "./escaping", "-conf", "escaping.conf", "-run", "^version/answer$")
@@ -85,13 +83,7 @@ func TestProcessesStayInside(t *testing.T) {
 // cannot mount another one. The plugin must still be examined.
 func TestWithoutProc(t *testing.T) {
 	here := install(t, nil)
-	users, err := os.ReadFile("/proc/self/uid_map")
-	require.NoError(t, err)
-	leave := "--bounding-set=-all --inh-caps=-all"
-	if strings.Contains(string(users), "4294967295") {
-		leave = "--reuid=65534 --regid=65534 --clear-groups"
-	}
-	covered := "mount -t tmpfs none /proc/fs && exec " + testenv.Tool(t, "setpriv") + " " + leave + ` "$0" "$@"`
+	covered := "mount -t tmpfs none /proc/fs && exec " + strings.Join(asOrdinaryUser(t), " ") + ` "$0" "$@"`
 	got := here.run(t, func(cmd *exec.Cmd) {
 		cmd.Args = append([]string{"unshare", "-m", "sh", "-c", covered}, append([]string{cmd.Path}, cmd.Args[1:]...)...)
 		cmd.Path = testenv.Tool(t, "unshare")
@@ -99,4 +91,13 @@ func TestWithoutProc(t *testing.T) {
 	require.Equal(t, exitKept, got.status)
 	require.Contains(t, got.stderr, "not running as root")
 	require.Contains(t, got.stdout, "cnikit-ipam conforms to the specification: ")
+}
+
+func TestPluginBehindALinkInAHiddenDirectory(t *testing.T) {
+	here := install(t, nil)
+	link := filepath.Join(t.TempDir(), "link")
+	require.NoError(t, os.Symlink(here.dir, link))
+
+	got := here.run(t, nil, "-plugin", filepath.Join(link, "cnikit-ipam"), "-run", "^version/answer$")
+	require.Equal(t, exitKept, got.status)
 }

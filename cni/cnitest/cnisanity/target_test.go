@@ -11,12 +11,13 @@ import (
 	"github.com/stretchr/testify/require"
 
 	"github.com/cnikit/cnikit/cni/cnitest"
+	"github.com/cnikit/cnikit/internal/test/testenv"
 )
 
 // programs creates executables with these names in a directory.
 func programs(t *testing.T, names ...string) (dir string) {
 	t.Helper()
-	dir = t.TempDir()
+	dir = testenv.RealTempDir(t)
 	for _, name := range names {
 		require.NoError(t, os.WriteFile(filepath.Join(dir, name), []byte("#!/bin/sh\n"), 0o755))
 	}
@@ -139,7 +140,7 @@ func TestValuesOfTheRuntime(t *testing.T) {
 
 // TestNeededIsWhereThingsReallyAre checks that the targets of links are found.
 func TestNeededIsWhereThingsReallyAre(t *testing.T) {
-	behind, ipam, dir := programs(t, "multi"), programs(t, "ipam"), t.TempDir()
+	behind, ipam, dir := programs(t, "multi"), programs(t, "ipam"), testenv.RealTempDir(t)
 	require.NoError(t, os.Symlink(filepath.Join(behind, "multi"), filepath.Join(dir, "bridge")))
 	require.NoError(t, os.Symlink(filepath.Join(ipam, "ipam"), filepath.Join(dir, "host-local")))
 	got := targetOf(t, "-plugin", filepath.Join(dir, "bridge"), "-share", "/run/daemon")
