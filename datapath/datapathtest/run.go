@@ -7,6 +7,7 @@ import (
 	"path/filepath"
 	"regexp"
 	"strings"
+	"syscall"
 	"testing"
 	"time"
 
@@ -17,7 +18,7 @@ import (
 )
 
 // Load loads a collection and closes it at the end of the test. If the verifier refuses a program, the test fails
-// with the whole log.
+// with the whole log. Without the permission to load eBPF programs the test is skipped, or fails if CI=true.
 func Load(t testing.TB, spec *ebpf.CollectionSpec) *ebpf.Collection {
 	t.Helper()
 	collection, err := ebpf.NewCollectionWithOptions(spec, ebpf.CollectionOptions{Cache: bpf.KernelTypes()})
@@ -25,6 +26,9 @@ func Load(t testing.TB, spec *ebpf.CollectionSpec) *ebpf.Collection {
 		var refused *ebpf.VerifierError
 		if errors.As(err, &refused) {
 			t.Fatalf("load collection: %v\n%+v", err, refused)
+		}
+		if errors.Is(err, syscall.EPERM) {
+			testenv.RealRoot(t)
 		}
 		t.Fatalf("load collection: %v", err)
 	}
