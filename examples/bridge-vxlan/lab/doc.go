@@ -6,8 +6,9 @@
 //	cnikit-lab [-nodes 3] [-pods 2] [-backend vxlan|wireguard] [-name lab] [-bin DIR] [-keep | -down]
 //
 // It needs root, Linux, iproute2, and the executables cnikit-agent, cnikit-bridge and cnikit-ipam beside it or in
-// -bin; "make lab" builds and runs it. It does not change the network of the machine itself. With -backend wireguard
-// the tunnel is encrypted, and the kernel must have WireGuard.
+// -bin. "make lab" builds and runs it, without root in a user namespace, where it skips the extension. It does not
+// change the network of the machine itself. With -backend wireguard the tunnel is encrypted, and the kernel must have
+// WireGuard.
 //
 // The exit code is 0 if every step succeeded, 1 if a step failed, 2 if the lab could not run, and 130 if it was
 // interrupted. The cleanup runs in any case.

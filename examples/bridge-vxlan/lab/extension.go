@@ -27,7 +27,10 @@ const (
 	countedPort, droppedPort = 53, 69
 )
 
-var errOldKernel = errors.New("eBPF extensions need Linux 6.1, and this kernel is older")
+var (
+	errOldKernel = errors.New("eBPF extensions need Linux 6.1, and this kernel is older")
+	errNoBPF     = errors.New("eBPF extensions need root outside a user namespace")
+)
 
 // prepareExtensions returns the flags that let a node's agent host extensions. It returns none if the
 // machine cannot run the extension.
@@ -58,7 +61,11 @@ func (o options) extensionsSupported() error {
 	if errors.Is(features.HaveProgramHelper(ebpf.SchedCLS, asm.FnKtimeGetTaiNs), ebpf.ErrNotSupported) {
 		return errOldKernel
 	}
+
 	_, err := attach.Probe()
+	if errors.Is(err, os.ErrPermission) {
+		return errNoBPF
+	}
 	return err
 }
 

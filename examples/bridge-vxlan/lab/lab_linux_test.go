@@ -19,12 +19,14 @@ import (
 	"github.com/stretchr/testify/require"
 
 	"github.com/cnikit/cnikit/cni/cnitest"
+	"github.com/cnikit/cnikit/internal/test/testenv"
 	"github.com/cnikit/cnikit/overlay"
 )
 
 // TestLab runs the lab unchanged, and then with sabotage: each sabotaged step must fail.
 func TestLab(t *testing.T) {
 	cnitest.NeedRoot(t)
+	testenv.RunDir(t)
 	cnitest.Need(t, "veth", "bridge", "vxlan")
 	for _, tool := range []string{"ip", "bridge", "unshare", "mount"} {
 		cnitest.Tool(t, tool)
@@ -35,7 +37,7 @@ func TestLab(t *testing.T) {
 		r := newRun(t, bin, "pass")
 		extension := "port 69 was dropped"
 		if lacksExtensions(t, bin) {
-			extension = "skipped: eBPF extensions need Linux 6.1"
+			extension = "skipped: " + options{bin: bin}.extensionsSupported().Error()
 		}
 		code := r.run(t, func(_ context.Context, step string, l *lab) error {
 			if step == "leave" {
@@ -70,11 +72,19 @@ func TestLab(t *testing.T) {
 	t.Run("kept and taken down", func(t *testing.T) { testKept(t, bin) })
 }
 
-// lacksExtensions reports whether the kernel is too old for the step "extension".
+// lacksExtensions reports whether the step "extension" cannot run: in a user namespace, or on an old kernel.
 func lacksExtensions(t *testing.T, bin string) bool {
-	if !errors.Is(options{bin: bin}.extensionsSupported(), errOldKernel) {
+	err := options{bin: bin}.extensionsSupported()
+	if errors.Is(err, errNoBPF) {
+		users, err := os.ReadFile("/proc/self/uid_map")
+		require.NoError(t, err)
+		require.NotContains(t, string(users), "4294967295", "real root must run extensions")
+		return true
+	}
+	if !errors.Is(err, errOldKernel) {
 		return false
 	}
+
 	release, err := os.ReadFile("/proc/sys/kernel/osrelease")
 	require.NoError(t, err)
 	require.Regexp(t, `^([45]|6\.0)\.`, string(release), "this kernel must run extensions")
@@ -85,6 +95,7 @@ func lacksExtensions(t *testing.T, bin string) bool {
 // reason.
 func TestLabWithWireGuard(t *testing.T) {
 	cnitest.NeedRoot(t)
+	testenv.RunDir(t)
 	cnitest.Need(t, "veth", "bridge", "vxlan")
 	cnitest.Tool(t, "ip")
 	r := newRun(t, buildAll(t), "wg", "-backend", "wireguard", "-nodes", "2", "-pods", "1")
@@ -258,7 +269,17 @@ func testRefuses(t *testing.T, bin string) {
 		t.Setenv("PATH", t.TempDir())
 		refuses(t, "needs the program \"ip\": install it")
 	})
+	for _, capability := range []string{"sys_admin", "net_admin"} {
+		t.Run("root without "+capability, func(t *testing.T) {
+			cmd := exec.Command(cnitest.Tool(t, "setpriv"), "--inh-caps=-all", "--bounding-set=-"+capability,
+				filepath.Join(bin, "cnikit-lab"), "-bin", bin)
+			out, _ := cmd.CombinedOutput()
+			require.Equal(t, exitCannotRun, cmd.ProcessState.ExitCode(), "%s", out)
+			require.Contains(t, string(out), "needs CAP_SYS_ADMIN and CAP_NET_ADMIN")
+		})
+	}
 	t.Run("not root", func(t *testing.T) {
+		testenv.SecondUser(t)
 		// Other users cannot read the user's cache, where the executable is.
 		dir, err := os.MkdirTemp("", "cnikit-lab-test-")
 		require.NoError(t, err)

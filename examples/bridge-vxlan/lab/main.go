@@ -172,7 +172,7 @@ func (o options) checkRequirements(ctx context.Context) error {
 		return fmt.Errorf("needs Linux, this is %s", runtime.GOOS)
 	}
 	if os.Geteuid() != 0 {
-		return errors.New("needs root to create and mount network namespaces")
+		return errors.New(`needs root to create network namespaces; use sudo, or "make lab", which enters a user namespace`)
 	}
 	if o.down {
 		return nil
@@ -190,7 +190,11 @@ func (o options) checkRequirements(ctx context.Context) error {
 		}
 	}
 
-	if err := cnitest.Supports("veth", "bridge", "vxlan"); err != nil {
+	err := cnitest.Supports("veth", "bridge", "vxlan")
+	if errors.Is(err, fs.ErrPermission) {
+		return fmt.Errorf("needs CAP_SYS_ADMIN and CAP_NET_ADMIN; start a container with --privileged: %w", err)
+	}
+	if err != nil {
 		return fmt.Errorf("needs a feature that this kernel lacks: %w", err)
 	}
 	if o.encrypts() {
