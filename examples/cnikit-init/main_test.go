@@ -28,7 +28,9 @@ import (
 func cnikitInit(t *testing.T, args ...string) (code int, output string) {
 	t.Setenv("GOSUMDB", "off") // for the modules that only the tests of our dependencies import
 	var out strings.Builder
-	return execute(t.Context(), args, &out, &out), out.String()
+	code = execute(t.Context(), args, &out, &out)
+	testenv.Downloads(t, out.String())
+	return code, out.String()
 }
 
 func generated(t *testing.T, kind, module string) (dir string) {
@@ -92,6 +94,9 @@ func TestProjects(t *testing.T) {
 
 			t.Run("go", func(t *testing.T) {
 				testenv.Long(t) // with its own versions of the dependencies, a project shares no compiled code
+				if kind == "network" || kind == "extension" {
+					testenv.Soak(t, "rest") // these compile Kubernetes' libraries or gRPC again
+				}
 				// The kits cache programs by their path, which is never the same here. Go's own cache is still shared.
 				t.Setenv("GOCACHE", strings.TrimSpace(run(t, dir, "go", "env", "GOCACHE")))
 				t.Setenv("XDG_CACHE_HOME", t.TempDir())

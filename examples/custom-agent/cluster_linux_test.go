@@ -219,8 +219,8 @@ func TestANodeOnAnotherLinkFailsTheCheck(t *testing.T) {
 }
 
 // The runtime deletes a pod with the conflist of the moment, or with the one of its ADD.
-func TestPodsOfTheLastReleaseStayAndCanBeDeleted(t *testing.T) {
-	testenv.Long(t)
+func TestPodsOfAnEarlierReleaseStayAndCanBeDeleted(t *testing.T) {
+	testenv.Soak(t, "rest")
 	released := testenv.Released(t, "4992cb1f42", `
 		go build -ldflags=-w -o "$BIN" ./examples/custom-agent ./examples/bridge-vxlan/cnikit-ptp
 		cd "$BIN"; ln -f cnikit-ptp cnikit-ipam; ln -f cnikit-ptp cnikit-portmap`)

@@ -53,13 +53,26 @@ func TestDenialsAreInMetricsAndLog(t *testing.T) {
 	other.requireCutOff(t, db.ips[1], "after audit mode")
 }
 
-// testTakeOverOfPolicies changes between a release without counters, log and audit mode and this one, while allowed and
-// denied datagrams flow.
-func testTakeOverOfPolicies(t *testing.T, old release) {
+// testTakeOverOfPolicyLog changes between a release without counters, log and audit mode and this one.
+func testTakeOverOfPolicyLog(t *testing.T, old release) {
+	flags := []string{"-network-policy-log", "-network-policy-audit-namespaces=new"}
+	testTakeOverOfPolicies(t, old, flags, func(h *host, running release) {
+		if running == old {
+			h.awaitOutput(t, "nft list table inet cnikit_policy_cnikit", "log group", 0)
+			h.awaitOutput(t, "nft list table inet cnikit_policy_cnikit", "count and log", 0)
+		} else {
+			h.awaitOutput(t, "nft list set inet cnikit_policy_cnikit logged_denied_ingress_v4", "elements", 1)
+		}
+	})
+}
+
+// testTakeOverOfPolicies changes between an old release and this one, while denied datagrams flow. Only this release
+// gets newFlags.
+func testTakeOverOfPolicies(t *testing.T, old release, newFlags []string, check func(h *host, running release)) {
 	h, this := newHost(t), thisRelease(t)
 	api := newShopAPI(t, h)
 	start := func(r release, flags ...string) {
-		agent := h.prepare(t, slices.Concat([]string{"run"}, h.flags, flags, []string{
+		agent := h.prepare(t, slices.Concat([]string{"run"}, h.flags, flags, r.logConvergence(t), []string{
 			"-source=kube", "-kubeconfig", api.endpoint.Kubeconfig(), "-network-policy", "-serve=notices",
 			"-bin-dir", h.path("bin"), "-executables", r.plugins,
 		})...)
@@ -81,12 +94,10 @@ func testTakeOverOfPolicies(t *testing.T, old release) {
 		h.stop(t)
 		if r == old {
 			start(r)
-			h.awaitOutput(t, "nft list table inet cnikit_policy_cnikit", "log group", 0)
-			h.awaitOutput(t, "nft list table inet cnikit_policy_cnikit", "count and log", 0)
 		} else {
-			start(r, "-log-level=debug", "-network-policy-log", "-network-policy-audit-namespaces=new")
-			h.awaitOutput(t, "nft list set inet cnikit_policy_cnikit logged_denied_ingress_v4", "elements", 1)
+			start(r, newFlags...)
 		}
+		check(h, r)
 		web.reach(t, db.ips[0])
 		other.requireCutOff(t, db.ips[1], r.agent)
 	}

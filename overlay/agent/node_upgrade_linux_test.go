@@ -16,6 +16,7 @@ import (
 
 	"github.com/cnikit/cnikit/cni/cnitest"
 	"github.com/cnikit/cnikit/internal/codes"
+	"github.com/cnikit/cnikit/internal/test/testenv"
 )
 
 // readStamps returns inode and time of files, which show any write.
@@ -62,23 +63,37 @@ func TestAnUpgradeWritesOnlyTheChangedPlugin(t *testing.T) {
 // Each release checks and deletes the pod of the other one, and talks to a node with this release.
 func TestReleasesTakeOverFromEachOther(t *testing.T) {
 	long(t)
-	t.Run("e52adee288", func(t *testing.T) {
-		other := buildRelease(t, "e52adee288", "agent", "bridge", "ipam")
+	last := testenv.LastRelease(t)
+	for _, commit := range testenv.Releases(t) {
+		t.Run(commit, func(t *testing.T) {
+			if commit != last {
+				testenv.Soak(t, "agent")
+			}
+			testTakeOver(t, commit)
+		})
+	}
+}
+
+func testTakeOver(t *testing.T, commit string) {
+	if commit == "e52adee288" { // its programs had other folders, and it had no host ports
+		other := buildRelease(t, commit, "agent", "bridge", "ipam")
 		c, h := newInstalledPair(t, other)
 		c.alternate(t, other, func(i int) *pod { return h.runPod(t, fmt.Sprint("pod", i)) }, func(*pod) {})
-	})
-	t.Run("515930f15a", func(t *testing.T) {
-		other := buildRelease(t, "515930f15a", "cnikit-agent", "cnikit-bridge", "cnikit-ipam", "cnikit-portmap")
-		t.Run("rules", func(t *testing.T) { testTakeOverWithRules(t, other) })
+		return
+	}
+
+	other := buildRelease(t, commit, "cnikit-agent", "cnikit-bridge", "cnikit-ipam", "cnikit-portmap")
+	t.Run("rules", func(t *testing.T) { testTakeOverWithRules(t, other) })
+	switch commit {
+	case "515930f15a":
 		t.Run("NAT", func(t *testing.T) { testReachesNAT(t, other) })
-		t.Run("policies", func(t *testing.T) { testTakeOverOfPolicies(t, other) })
-	})
-	t.Run("4992cb1f42", func(t *testing.T) {
-		other := buildRelease(t, "4992cb1f42", "cnikit-agent", "cnikit-bridge", "cnikit-ipam", "cnikit-portmap")
-		t.Run("rules", func(t *testing.T) { testTakeOverWithRules(t, other) })
+		t.Run("policies", func(t *testing.T) { testTakeOverOfPolicyLog(t, other) })
+	case "4992cb1f42":
 		t.Run("counters", func(t *testing.T) { testTakeOverOfCounters(t, other) })
 		t.Run("hooks", func(t *testing.T) { testTakeOverOfHooks(t, other) })
-	})
+	default:
+		t.Run("policies", func(t *testing.T) { testTakeOverOfPolicies(t, other, nil, func(*host, release) {}) })
+	}
 }
 
 // alternate changes the first node from another release to this one, back, and to this one again. The old release adds

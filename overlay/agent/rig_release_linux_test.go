@@ -2,6 +2,7 @@ package agent_test
 
 import (
 	"os"
+	"os/exec"
 	"path/filepath"
 	"slices"
 	"strings"
@@ -39,6 +40,15 @@ func buildRelease(t *testing.T, commit string, folders ...string) release {
 	return release{filepath.Join(dir, "cnikit-agent"), dir}
 }
 
+// logConvergence returns the flags that make the agent log its converged targets. The first releases always did.
+func (r release) logConvergence(t *testing.T) []string {
+	help, _ := exec.CommandContext(t.Context(), r.agent, "run", "-h").CombinedOutput()
+	if !strings.Contains(string(help), "-log-level") {
+		return nil
+	}
+	return []string{"-log-level=debug"}
+}
+
 // takeOver replaces the agent, and waits until the new one has observed the last of its targets.
 func (h *host) takeOver(t *testing.T, r release, last string) {
 	if h.agent != nil {
@@ -47,9 +57,7 @@ func (h *host) takeOver(t *testing.T, r release, last string) {
 	logged := len(h.log())
 	agent := h.prepare(t, slices.Concat([]string{"run"}, h.flags,
 		[]string{"-topology", h.path("topology.json"), "-bin-dir", h.path("bin"), "-executables", r.plugins})...)
-	if r.agent == agentProgram(t) { // the released agents log convergence by default
-		agent.Args = append(agent.Args, "-log-level=debug")
-	}
+	agent.Args = append(agent.Args, r.logConvergence(t)...)
 	agent.Path = r.agent
 	h.launch(t, agent)
 	line := "target=" + last + " converged=true" // repeated after an interrupted dump

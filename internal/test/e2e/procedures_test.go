@@ -25,7 +25,6 @@ const (
 	secondRelease = "515930f15a"
 	thirdRelease  = "4992cb1f42"
 	fourthRelease = "891295216a"
-	fifthRelease  = "11ec3462ba"
 )
 
 // TestProcedures runs the commands of the operator's pages, with the real make, helm and kubectl. The nodes pull the

@@ -17,6 +17,7 @@ import (
 	"github.com/stretchr/testify/require"
 
 	"github.com/cnikit/cnikit/cni/cnitest"
+	"github.com/cnikit/cnikit/internal/test/testenv"
 )
 
 // root is the file system of the image, unpacked.
@@ -76,9 +77,7 @@ func (r root) run(t *testing.T, input string, env []string, args ...string) (out
 
 // TestImage builds the image as the instructions do, and runs its programs.
 func TestImage(t *testing.T) {
-	if !cnitest.Everything(t) { // it compiles all dependencies once more, with -trimpath
-		return
-	}
+	testenv.Soak(t, "rest") // it compiles all dependencies once more, with -trimpath
 	cnitest.NeedRoot(t)
 	cnitest.Tool(t, "go")
 	dir := t.TempDir()

@@ -19,6 +19,8 @@ import (
 	"k8s.io/apimachinery/pkg/types"
 	batch "k8s.io/client-go/kubernetes/typed/batch/v1"
 	"k8s.io/client-go/rest"
+
+	"github.com/cnikit/cnikit/internal/test/testenv"
 )
 
 const system = metav1.NamespaceSystem
@@ -158,7 +160,7 @@ func (s tools) undo(former *appsv1.DaemonSet) {
 // of the old revision it has to remove.
 func (s tools) testApplyAfterUndo() {
 	current := s.read("cnikit.yaml")
-	for _, commit := range []string{"e52adee288", "515930f15a", "4992cb1f42", "891295216a", "11ec3462ba"} {
+	for _, commit := range testenv.Releases(s) {
 		s.apply(s.released(commit))
 		former := s.agents()
 		s.apply(current)
