@@ -11,7 +11,7 @@ import (
 )
 
 func TestANamespaceThatWeCannotEnterHasNotEnded(t *testing.T) {
-	if !testenv.OwnProcess(t) {
+	if !testenv.OwnUser(t) { // which hides the namespaces of the machine's processes
 		return
 	}
 	container := exec.Command("sleep", "600")

@@ -65,7 +65,7 @@ func TestPluginThatCannotBeExecuted(t *testing.T) {
 		},
 	} {
 		t.Run(name, func(t *testing.T) {
-			dir, tmp := t.TempDir(), t.TempDir()
+			dir, tmp := testenv.RealTempDir(t), t.TempDir()
 			t.Setenv("TMPDIR", tmp)
 			require.NoError(t, os.WriteFile(filepath.Join(dir, "lost"), []byte(c.content), 0o755))
 			want := filepath.Join(dir, "lost") + " cannot be executed: " + c.want
@@ -90,7 +90,7 @@ func TestPluginThatCannotBeExecuted(t *testing.T) {
 // has to be repaired.
 func TestLinkToUnusableFile(t *testing.T) {
 	testenv.NetAdmin(t)
-	dir, links := t.TempDir(), t.TempDir()
+	dir, links := testenv.RealTempDir(t), testenv.RealTempDir(t)
 	file := filepath.Join(dir, "mine-amd64")
 	require.NoError(t, os.WriteFile(file, []byte("#!/nowhere/sh\n"), 0o755))
 	relative, err := filepath.Rel(links, file)
@@ -116,7 +116,7 @@ func TestPluginThatStopsBeingExecutable(t *testing.T) {
 			"fork/exec DIR/spoiled: no such file or directory",
 		`rm 'DIR/spoiled'`: `no executable "spoiled" in DIR`, // which CNI_PATH and the target have, and which is named once
 	} {
-		dir := t.TempDir()
+		dir := testenv.RealTempDir(t)
 		spoiled := &cnitest.Scripted{Replies: map[cni.Command]cnitest.Reply{cni.CommandVersion: {
 			Stdout: `{"cniVersion": "1.0.0", "supportedVersions": ["1.0.0"]}`, First: strings.ReplaceAll(first, "DIR", dir),
 		}}}

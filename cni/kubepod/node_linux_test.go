@@ -16,7 +16,14 @@ import (
 	"time"
 
 	"github.com/stretchr/testify/require"
+
+	"github.com/cnikit/cnikit/internal/test/testenv"
 )
+
+func TestMain(m *testing.M) {
+	testenv.LoopbackUp()
+	m.Run()
+}
 
 const (
 	tokenPath = "/api/v1/namespaces/system/serviceaccounts/mesh-reader/token"

@@ -28,7 +28,7 @@ func TestNeighboursForget(t *testing.T) {
 	require.NoError(t, onNode.Named("pod0").WaitRunning(t.Context()))
 	require.NoError(t, inPod.Named("eth0").WaitRunning(t.Context()))
 	ip := func(args ...string) string {
-		out, err := node.Command(t.Context(), "ip", args...).CombinedOutput()
+		out, err := node.Command(t.Context(), cnitest.Tool(t, "ip"), args...).CombinedOutput()
 		require.NoError(t, err, "%s", out)
 		return string(out)
 	}

@@ -21,6 +21,7 @@ import (
 	"github.com/cnikit/cnikit/cni/cnitest"
 	"github.com/cnikit/cnikit/cni/netif"
 	"github.com/cnikit/cnikit/examples/bandwidth/shaper"
+	"github.com/cnikit/cnikit/internal/test/testenv"
 )
 
 func TestConformance(t *testing.T) {
@@ -151,8 +152,8 @@ func TestBesideOtherFilters(t *testing.T) {
 }
 
 func TestBesideTCX(t *testing.T) {
+	testenv.RealRoot(t)
 	l := newLab(t)
-	cnitest.NeedRoot(t)
 	program, err := ebpf.NewProgram(&ebpf.ProgramSpec{
 		Type: ebpf.SchedCLS, Instructions: asm.Instructions{asm.Mov.Imm(asm.R0, -1), asm.Return()}, // TCX_NEXT
 	})

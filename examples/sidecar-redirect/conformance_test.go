@@ -23,9 +23,14 @@ func target(t *testing.T, config string) cnitest.Target {
 	}
 }
 
+// needNFT lets the plugin find nft, whose directory an ordinary user's PATH may lack.
+func needNFT(t *testing.T) {
+	t.Setenv("PATH", os.Getenv("PATH")+":"+filepath.Dir(cnitest.Tool(t, "nft")))
+}
+
 func TestConnectionsReachTheProxy(t *testing.T) {
 	cnitest.Need(t)
-	cnitest.Tool(t, "nft")
+	needNFT(t)
 	calls := cnitest.NewLifecycle(t, target(t, conf))
 	_, err := calls.Add()
 	require.NoError(t, err)
@@ -53,7 +58,7 @@ func TestConnectionsReachTheProxy(t *testing.T) {
 // The suite runs on the executable, which is also killed, and called with a broken environment.
 func TestConformance(t *testing.T) {
 	cnitest.Need(t) // skip before the build
-	cnitest.Tool(t, "nft")
+	needNFT(t)
 	dir := t.TempDir()
 	require.NoError(t, os.Symlink(cnitest.Build(t, "."), filepath.Join(dir, plugin().Type)))
 

@@ -18,6 +18,7 @@ import (
 
 	"github.com/cnikit/cnikit/cni/cnitest"
 	"github.com/cnikit/cnikit/internal/codes"
+	"github.com/cnikit/cnikit/internal/test/testenv"
 )
 
 // twoSandboxes is a runtime with a running and a stopped pod.
@@ -36,7 +37,7 @@ func (*twoSandboxes) ListPodSandbox(context.Context,
 
 // serveCRI returns the socket of [twoSandboxes].
 func serveCRI(t *testing.T) string {
-	listener, err := net.Listen("unix", filepath.Join(newRunDir(t), "cri")) // t.TempDir may be too long for a socket
+	listener, err := net.Listen("unix", filepath.Join(testenv.RunDir(t), "cri")) // t.TempDir may be too long for a socket
 	require.NoError(t, err)
 	server := grpc.NewServer()
 	criapi.RegisterRuntimeServiceServer(server, &twoSandboxes{})

@@ -12,6 +12,7 @@ import (
 
 	"github.com/cnikit/cnikit/internal/codes"
 	"github.com/cnikit/cnikit/internal/test/rig"
+	"github.com/cnikit/cnikit/internal/test/testenv"
 	"github.com/cnikit/cnikit/overlay"
 )
 
@@ -267,7 +268,7 @@ func TestTheStatusListsOnlySoManyProblems(t *testing.T) {
 
 func TestReady(t *testing.T) {
 	t.Parallel()
-	path := filepath.Join(newRunDir(t), "status.json")
+	path := filepath.Join(testenv.RunDir(t), "status.json")
 	ask := func() (code int, said string) {
 		code, stdout, said := execute(t, "ready", "-status-file", path)
 		assert.Empty(t, stdout)

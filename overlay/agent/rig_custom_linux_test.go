@@ -18,6 +18,7 @@ import (
 
 	"github.com/cnikit/cnikit/cni/cnitest"
 	"github.com/cnikit/cnikit/internal/test/rig"
+	"github.com/cnikit/cnikit/internal/test/testenv"
 	"github.com/cnikit/cnikit/overlay"
 	"github.com/cnikit/cnikit/overlay/agent/internal/doctor"
 	"github.com/cnikit/cnikit/overlay/agent/internal/status"
@@ -166,9 +167,7 @@ type testNode struct {
 
 func newTestNode(t *testing.T) testNode {
 	cnitest.Need(t, "veth", "bridge")
-	dir, err := os.MkdirTemp("/run", "cnikit-agent-test-")
-	require.NoError(t, err)
-	t.Cleanup(func() { _ = os.RemoveAll(dir) })
+	dir := testenv.RunDir(t)
 	n := testNode{Host: rig.NewHost(t), dir: dir, topology: t.TempDir() + "/nodes"}
 	n.machine = &rig.Node{NS: n.Namespace, Do: n.Namespace.Do}
 	underlay, _ := rig.NewUnderlay(t, 1500)

@@ -1,13 +1,10 @@
 package agent_test
 
 import (
-	"errors"
 	"fmt"
-	"io/fs"
 	"os"
 	"path/filepath"
 	"slices"
-	"strings"
 	"syscall"
 	"testing"
 	"time"
@@ -183,7 +180,7 @@ func joinHost(t testing.TB, underlay *cnitest.Underlay, node string, addrs ...st
 	}
 
 	n := rig.NewNode(t, underlay, addrs...)
-	h := &host{node: n, ns: n.NS, dir: n.Dir, run: newRunDir(t)}
+	h := &host{node: n, ns: n.NS, dir: n.Dir, run: testenv.RunDir(t)}
 
 	// A killed agent leaves its lock file, and the kernel reuses the inode by which the file names the namespace.
 	removeLocks := func() {
@@ -202,18 +199,6 @@ func joinHost(t testing.TB, underlay *cnitest.Underlay, node string, addrs ...st
 		h.flags = append(h.flags, "-plugin=ptp")
 	}
 	return h
-}
-
-// newRunDir makes a directory in which plugins accept a status file. In a user namespace the test
-// can write only to the user's own directory.
-func newRunDir(t testing.TB) string {
-	dir, err := os.MkdirTemp("/run", "cnikit-agent-test-")
-	if own := os.Getenv("XDG_RUNTIME_DIR"); errors.Is(err, fs.ErrPermission) && strings.HasPrefix(own, "/run/") {
-		dir, err = os.MkdirTemp(own, "cnikit-agent-test-")
-	}
-	require.NoError(t, err)
-	t.Cleanup(func() { require.NoError(t, os.RemoveAll(dir)) })
-	return dir
 }
 
 // lockFiles returns the lock files of agents on the host.

@@ -88,8 +88,9 @@ func (h *host) causeDrift(t *testing.T) {
 // awaitCountedDrops waits until the tables drop packets, and no rule of the host does so without a counter.
 func (h *host) awaitCountedDrops(t *testing.T, tables ...string) {
 	t.Helper()
+	nft := cnitest.Tool(t, "nft")
 	require.EventuallyWithT(t, func(c *assert.CollectT) {
-		ruleset, err := h.ns.Command(t.Context(), "nft", "list", "ruleset").Output()
+		ruleset, err := h.ns.Command(t.Context(), nft, "list", "ruleset").Output()
 		require.NoError(c, err)
 		uncounted, dropping := uncountedDrops(string(ruleset))
 		require.Empty(c, uncounted)

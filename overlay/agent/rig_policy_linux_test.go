@@ -13,6 +13,7 @@ import (
 	"github.com/stretchr/testify/require"
 
 	"github.com/cnikit/cnikit/cni"
+	"github.com/cnikit/cnikit/cni/cnitest"
 	"github.com/cnikit/cnikit/cni/netif"
 	"github.com/cnikit/cnikit/internal/codes"
 )
@@ -107,9 +108,10 @@ func (r *gateRig) requireWaits(name, reason string) {
 // awaitRestricted waits until the tables have the addresses of exactly these pods.
 func (r *gateRig) awaitRestricted(pods ...*pod) {
 	r.t.Helper()
+	nft := cnitest.Tool(r.t, "nft")
+	const list = `for family in bridge inet; do "$0" list set $family cnikit_sources_cnikit sources4; done`
 	require.EventuallyWithT(r.t, func(t *assert.CollectT) {
-		table, _ := r.ns.Command(r.t.Context(), "sh", "-c", "nft list set bridge cnikit_sources_cnikit sources4; "+
-			"nft list set inet cnikit_sources_cnikit sources4").CombinedOutput()
+		table, _ := r.ns.Command(r.t.Context(), "sh", "-c", list, nft).CombinedOutput()
 		require.Equal(t, len(pods), strings.Count(string(table), `" . `), string(table))
 		for _, p := range pods {
 			require.Regexp(t, fmt.Sprintf(`"%s" \. %s\b`, netif.HostName(p.name, "eth0"), p.ips[0]), string(table))

@@ -3,7 +3,6 @@ package agent_test
 import (
 	"context"
 	"crypto/rand"
-	"path/filepath"
 	"strings"
 	"testing"
 
@@ -32,7 +31,7 @@ func newWireGuardClusterWithoutRanges(t *testing.T) *cluster {
 			continue
 		}
 		h.userspaceWireGuard = true
-		userspace := filepath.Join(testenv.Peers(t, "golang.zx2c4.com/wireguard"), "wireguard")
+		userspace := testenv.WireGuardGo(t)
 		device := "wg" + rand.Text()[:10] // the hosts share the directory of the sockets
 		h.flags = append(h.flags, "-wireguard-device", device, "-wireguard-userspace", userspace)
 		t.Cleanup(func() { // ends the process

@@ -22,6 +22,7 @@ import (
 	certutil "k8s.io/client-go/util/cert"
 
 	"github.com/cnikit/cnikit/internal/codes"
+	"github.com/cnikit/cnikit/internal/test/testenv"
 )
 
 // TestMain enables streamed lists, which client-go does by itself from v0.35 on.
@@ -32,6 +33,8 @@ func TestMain(m *testing.M) {
 	// The second handler pauses until a millisecond after the process's last error, which is decades ahead of
 	// synctest's clock.
 	utilruntime.ErrorHandlers = utilruntime.ErrorHandlers[:1]
+
+	testenv.LoopbackUp()
 	os.Exit(m.Run())
 }
 

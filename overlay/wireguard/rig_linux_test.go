@@ -36,11 +36,7 @@ func baseConfig(t testing.TB) wireguard.Config {
 	if testenv.Probe(testenv.WireGuard) == nil {
 		return wireguard.Config{}
 	}
-	tun, err := os.OpenFile("/dev/net/tun", os.O_RDWR, 0)
-	testenv.Need(t, "/dev/net/tun", err)
-	require.NoError(t, tun.Close())
-	testenv.Need(t, "the directory for the sockets of wireguard-go", os.MkdirAll("/var/run/wireguard", 0o755))
-	return wireguard.Config{Userspace: filepath.Join(testenv.Peers(t, "golang.zx2c4.com/wireguard"), "wireguard")}
+	return wireguard.Config{Userspace: testenv.WireGuardGo(t)}
 }
 
 // configFor returns the configuration of a node, and ends its wireguard-go with the test. All nodes share the directory

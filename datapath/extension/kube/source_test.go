@@ -18,8 +18,14 @@ import (
 	"github.com/cnikit/cnikit/datapath/extension"
 	"github.com/cnikit/cnikit/internal/codes"
 	"github.com/cnikit/cnikit/internal/test/fakeapi"
+	"github.com/cnikit/cnikit/internal/test/testenv"
 	"github.com/cnikit/cnikit/reconcile"
 )
+
+func TestMain(m *testing.M) {
+	testenv.LoopbackUp()
+	m.Run()
+}
 
 // internal/test/e2e tests the manifests and the status with a real API server.
 func TestWatchExpiresAndCRDDisappears(t *testing.T) {

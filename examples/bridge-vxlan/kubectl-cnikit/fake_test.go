@@ -25,7 +25,14 @@ import (
 	corev1 "k8s.io/api/core/v1"
 	metav1 "k8s.io/apimachinery/pkg/apis/meta/v1"
 	"k8s.io/client-go/util/exec"
+
+	"github.com/cnikit/cnikit/internal/test/testenv"
 )
+
+func TestMain(m *testing.M) {
+	testenv.LoopbackUp()
+	m.Run()
+}
 
 var updating = flag.Bool("update", false, "rewrite the golden files")
 

@@ -245,7 +245,7 @@ func TestJudgeCatchAll(t *testing.T) {
 }
 
 func TestJudgeDoesNotGrowWithOtherObjects(t *testing.T) {
-	testenv.NetAdmin(t)
+	testenv.RealRoot(t) // in a user namespace, net.core.wmem_max limits the transaction
 	const count = 10_000
 	var rules strings.Builder
 	rules.WriteString("table ip t { set block { type ipv4_addr; }; chain c { type filter hook forward priority 0; " +

@@ -21,7 +21,7 @@ import (
 
 func TestCreateAndRemove(t *testing.T) {
 	testenv.Root(t)
-	dir := filepath.Join(t.TempDir(), "with blank", "netns")
+	dir := filepath.Join(testenv.RealTempDir(t), "with blank", "netns")
 	path := filepath.Join(dir, "blue.1")
 	ns, err := netns.Create(path)
 	require.NoError(t, err)
@@ -51,7 +51,7 @@ func TestCreateAndRemove(t *testing.T) {
 	})
 	t.Run("remove/idempotent", func(t *testing.T) {
 		require.NoError(t, netns.Remove(path))
-		require.NoError(t, netns.Remove(filepath.Join(t.TempDir(), "never", "was")))
+		require.NoError(t, netns.Remove(filepath.Join(testenv.RealTempDir(t), "never", "was")))
 	})
 	t.Run("no mount stays", func(t *testing.T) {
 		assert.NotContains(t, mountinfo(t), strings.ReplaceAll(dir, " ", `\040`))
@@ -75,7 +75,7 @@ func mountinfo(t *testing.T) string {
 // must share one.
 func TestCreateInParallel(t *testing.T) {
 	testenv.Root(t)
-	dir := filepath.Join(t.TempDir(), "netns")
+	dir := filepath.Join(testenv.RealTempDir(t), "netns")
 	var wg sync.WaitGroup
 	for round := range 3 {
 		for i := range 8 {
@@ -102,7 +102,7 @@ func TestCreateInParallel(t *testing.T) {
 // A lookup of the path on another thread, or a child between fork and exec, keeps the directory busy for a moment.
 func TestRemoveWaitsForABusyDirectory(t *testing.T) {
 	testenv.Root(t)
-	dir := filepath.Join(t.TempDir(), "netns")
+	dir := filepath.Join(testenv.RealTempDir(t), "netns")
 	ns, err := netns.Create(filepath.Join(dir, "ns"))
 	require.NoError(t, err)
 	require.NoError(t, ns.Close())
@@ -115,7 +115,7 @@ func TestRemoveWaitsForABusyDirectory(t *testing.T) {
 
 func TestCreateOnASharedMountMountsNothingMore(t *testing.T) {
 	testenv.Root(t)
-	dir := t.TempDir()
+	dir := testenv.RealTempDir(t)
 	require.NoError(t, unix.Mount("none", dir, "tmpfs", 0, ""))
 	defer func() { require.NoError(t, unix.Unmount(dir, 0)) }()
 	require.NoError(t, unix.Mount("", dir, "", unix.MS_SHARED, ""))
@@ -131,7 +131,7 @@ func TestCreateOnASharedMountMountsNothingMore(t *testing.T) {
 // A runtime's directory may have been a mount point before another file system covered it.
 func TestCreateAboveAHiddenMount(t *testing.T) {
 	testenv.Root(t)
-	run := t.TempDir()
+	run := testenv.RealTempDir(t)
 	dir := filepath.Join(run, "netns")
 	require.NoError(t, os.Mkdir(dir, 0o755))
 	require.NoError(t, unix.Mount(dir, dir, "none", unix.MS_BIND, ""))
@@ -147,7 +147,7 @@ func TestCreateAboveAHiddenMount(t *testing.T) {
 
 func TestRemoveLeavesOthersAlone(t *testing.T) {
 	testenv.Root(t)
-	dir := t.TempDir()
+	dir := testenv.RealTempDir(t)
 	full := filepath.Join(dir, "full")
 	require.NoError(t, os.WriteFile(full, []byte("precious"), 0o600))
 	sub := filepath.Join(dir, "sub")

@@ -464,6 +464,7 @@ func TestClosedConn(t *testing.T) {
 }
 
 func TestClosedNamespace(t *testing.T) {
+	testenv.NetAdmin(t)
 	ns, err := netns.New()
 	require.NoError(t, err)
 	require.NoError(t, ns.Close())

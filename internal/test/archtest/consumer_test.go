@@ -10,6 +10,8 @@ import (
 
 	"github.com/stretchr/testify/assert"
 	"github.com/stretchr/testify/require"
+
+	"github.com/cnikit/cnikit/internal/test/testenv"
 )
 
 // TestImporterOfCNIPaysForTheTypesAlone builds a plugin of another module and reads its modules
@@ -35,6 +37,7 @@ func TestGetLeavesImportersVersions(t *testing.T) {
 		cmd := exec.Command("go", args...)
 		cmd.Dir, cmd.Env = dir, append(os.Environ(), "GOSUMDB=off", "GOFLAGS=-mod=mod")
 		out, err := cmd.CombinedOutput()
+		testenv.Downloads(t, string(out))
 		require.NoError(t, err, "go %v: %s", args, out)
 	}
 	before := map[string]string{}
@@ -77,6 +80,7 @@ func buildImporter(t *testing.T, importPath string) string {
 	build.Dir = dir
 	build.Env = append(build.Environ(), "CGO_ENABLED=0")
 	out, err := build.CombinedOutput()
+	testenv.Downloads(t, string(out))
 	require.NoError(t, err, "%s", out)
 	return filepath.Join(dir, "importer")
 }

@@ -14,7 +14,7 @@ import (
 )
 
 func TestSudoReturnsOnlyBuiltFilesToTheUser(t *testing.T) {
-	testenv.Root(t)
+	testenv.SecondUser(t)
 	const user, superuser = 1001, 0
 	want := map[string]uint32{
 		"clone/bin/program":             user,
@@ -36,7 +36,7 @@ func TestSudoReturnsOnlyBuiltFilesToTheUser(t *testing.T) {
 		require.NoError(t, os.Symlink(path("shared/target-of-a-link"), path(link)))
 	}
 	require.NoError(t, os.CopyFS(path("clone/scripts"), os.DirFS("../../../scripts")))
-	testenv.Need(t, "a second user", os.Chown(path("home"), user, user))
+	require.NoError(t, os.Chown(path("home"), user, user))
 	require.NoError(t, os.Chown(path("clone"), user, user))
 
 	// Go's telemetry would still write into the directory while the test removes it.
@@ -57,7 +57,7 @@ func TestSudoReturnsOnlyBuiltFilesToTheUser(t *testing.T) {
 	}
 }
 
-// The README's sudo command passes on the user's PATH, which on Debian lacks the directory of nft.
+// Our sudo command passes on the user's PATH, which on Debian lacks the directory of nft.
 func TestMakeAddsTheSystemDirectoriesToPATH(t *testing.T) {
 	recipe := exec.CommandContext(t.Context(), testenv.Tool(t, "make"), "-s", "--eval", "path: ; printenv PATH", "path")
 	recipe.Dir = root(t)

@@ -16,6 +16,8 @@ import (
 	"time"
 
 	"k8s.io/client-go/rest"
+
+	"github.com/cnikit/cnikit/internal/test/testenv"
 )
 
 // ServeHTTP implements [http.Handler].
@@ -44,6 +46,7 @@ func (s *Server) ListenTLS(inside func(func() error) error) *Endpoint { return s
 
 func (s *Server) listen(inside func(func() error) error, tls bool) *Endpoint {
 	if inside == nil {
+		testenv.LoopbackUp()
 		inside = func(fn func() error) error { return fn() }
 	}
 	e := &Endpoint{Address: "127.0.0.1:0", api: s, inside: inside, tls: tls}

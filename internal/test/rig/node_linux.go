@@ -23,7 +23,7 @@ import (
 // NewNode returns a node with addresses on an underlay, as for [Host.Join].
 func NewNode(t testing.TB, underlay *cnitest.Underlay, addrs ...string) *Node {
 	t.Helper()
-	n := &Node{NS: NewNamespace(t), Dir: t.TempDir()}
+	n := &Node{NS: NewNamespace(t), Dir: testenv.RealTempDir(t)}
 	n.Do = n.NS.Do
 	handle, err := cnitest.OpenNamespace(n.NS.Path())
 	Must(t, err)

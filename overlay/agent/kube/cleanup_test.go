@@ -10,7 +10,14 @@ import (
 	"testing"
 
 	"github.com/stretchr/testify/require"
+
+	"github.com/cnikit/cnikit/internal/test/testenv"
 )
+
+func TestMain(m *testing.M) {
+	testenv.LoopbackUp()
+	m.Run()
+}
 
 // The e2e tier runs the command on a real API server; this test has the answers of a large and changing cluster.
 func TestCleanupReadsAllPagesAndContinuesAfterErrors(t *testing.T) {

@@ -9,7 +9,14 @@ import (
 
 	"github.com/stretchr/testify/assert"
 	"github.com/stretchr/testify/require"
+
+	"github.com/cnikit/cnikit/internal/test/testenv"
 )
+
+func TestMain(m *testing.M) {
+	testenv.LoopbackUp()
+	m.Run()
+}
 
 // server passes each connection to handle, and returns its address.
 func server(t *testing.T, handle func(net.Conn)) string {
