@@ -33,17 +33,14 @@ NESTED := $(wildcard internal/*/*/go.mod internal/*/*/*/go.mod)
 # A clone that root builds for another owner has no readable version stamp.
 export GOFLAGS ?= -buildvcs=false
 
-# On Debian, a user's PATH lacks the directories of nft and bridge, and the README's sudo command passes it on to root.
+# On Debian, a user's PATH lacks the directories of nft and bridge, and sudo may pass it on to root.
 export PATH := $(PATH):/usr/sbin:/sbin
 
 # Under sudo, the clone's owner gets the built files and caches back, also after a failure.
 RESTORE_OWNER := $(if $(SUDO_UID),trap scripts/restore-owner.sh EXIT;)
 
-# In a fresh clone, the lab and the tests spend half of their time building, which is faster without debug information.
-# CI shares its build cache with other commands instead.
-ifneq ($(CI),true)
-lab test: GOFLAGS += -gcflags=all=-dwarf=false
-endif
+# All targets compile with the same settings, so that they share the build cache.
+export CGO_ENABLED ?= 0
 
 .PHONY: help
 help: ## List the targets.
@@ -53,12 +50,17 @@ help: ## List the targets.
 setup: ## Install the packages for the lab and the tests (Debian, root).
 	@scripts/setup.sh
 
-# With CI=true the packages of every tier are installed. Only root can install them.
-TIERS := test $(if $(filter true,$(CI)),e2e rules guest)
+.PHONY: setup-lab
+setup-lab:
+	@scripts/setup.sh lab
+	@scripts/lab.sh --check $(LABFLAGS)
+
+# With CI=true, no test may lack a program.
+IN_CI := $(filter true,$(CI))
 
 .PHONY: setup-test
 setup-test:
-	@if [ "$$(id -u)" = 0 ]; then scripts/setup.sh $(TIERS); else scripts/setup.sh; fi
+	@scripts/setup.sh test $(if $(IN_CI),rules $(if $(CNIKIT_NO_GUESTS),,guest))
 
 .PHONY: setup-guest
 setup-guest:
@@ -84,9 +86,9 @@ cnitool: setup
 
 # A lab that stays up suggests commands with cnitool.
 .PHONY: lab
-lab: setup $(if $(findstring -keep,$(LABFLAGS)),cnitool) ## Run the three-node cluster on this machine (root; LABFLAGS='-keep ...').
+lab: setup-lab $(if $(findstring -keep,$(LABFLAGS)),cnitool) ## Run the three-node cluster on this machine (LABFLAGS='-nodes 5'; -keep needs root).
 	$(RESTORE_OWNER) CGO_ENABLED=0 GOGC=400 $(GO) build -ldflags=-w -o $(BIN)/ $(LAB_PROGRAMS)
-	$(BIN)/cnikit-lab -bin $(BIN) $(LABFLAGS)
+	@scripts/lab.sh $(BIN) $(LABFLAGS)
 
 PINS := internal/tools/release/pins
 
@@ -117,7 +119,7 @@ vulncheck: ## Look for known vulnerabilities in the released programs (VULNDB=UR
 	scripts/vulncheck.sh
 
 .PHONY: test
-test: setup-test ## Run the tests (root; RUN=regexp; CNIKIT_SCALE=1 adds the long ones, CI=true also the race detector and a cluster).
+test: setup-test ## Run the tests (RUN=regexp; CNIKIT_SCALE=1 adds the long ones, root those of eBPF).
 	@$(RESTORE_OWNER) GO=$(GO) scripts/test.sh $(TESTFLAGS)
 
 .PHONY: guest
@@ -141,7 +143,7 @@ conformance-k8s: components ## Run Kubernetes' network cases, write docs/referen
 		$(GO) test -C internal/test/e2e -v -count=1 -timeout 2h -run '^TestConformance$$' .
 
 .PHONY: unit
-unit: ## Run the tests that need no root.
+unit: ## Run only the tests that need no namespaces, on any platform.
 	$(GO) test -short $(TESTFLAGS) ./...
 
 # The parts of soak, each an hour at most. An area runs on this machine (soak-cni) and in guests (soak-oldest-cni).
@@ -149,7 +151,7 @@ AREAS    := cnitest cni datapath overlay agent rest
 HOST     := $(AREAS) extension
 GUESTS   := $(addprefix oldest-,$(AREAS:agent=agent-1 agent-2)) middle-datapath flowtable bare arm64
 CLUSTERS := e2e kubernetes policy outages procedures flannel generated dropin kubectl kind release
-SOAK     := $(HOST) $(GUESTS) $(CLUSTERS) newest fuzz peers conformance
+SOAK     := $(HOST) $(GUESTS) $(CLUSTERS) api newest fuzz peers conformance
 
 # $(call except,PACKAGES,OTHERS) lists packages.
 except = $$($(GO) list $(1) | grep -vxFf <($(GO) list $(2)))
@@ -209,7 +211,7 @@ soak-kernels:
 	@echo $(call kernels,$(PART))
 
 $(SOAK:%=setup-soak-%): setup-soak-%:
-	@CNIKIT_KERNELS='$(call kernels,$*)' scripts/setup.sh $(filter-out guest,$(TIERS)) rules \
+	@CNIKIT_KERNELS='$(call kernels,$*)' scripts/setup.sh test rules $(if $(IN_CI),e2e) \
 		$(if $(call kernels,$*),guest) $(filter arm64,$*)
 
 $(filter-out soak-kind soak-release,$(SOAK:%=soak-%)): soak-%: setup-soak-%
@@ -219,6 +221,8 @@ $(GUESTS:%=soak-%):
 	CGO_ENABLED=0 $(GO) build -o $(CACHE)/ ./internal/test/guest/kerneltier
 	$(GUEST_ENV) CNIKIT_KERNEL=$(call kernels,$(@:soak-%=%)) CGO_ENABLED=0 timeout 1h $(GO) test -v -vet=off -exec $(CURDIR)/$(CACHE)/kerneltier \
 		-p 2 -parallel 4 -timeout 1h -skip '$(SKIP)' $(TESTFLAGS) $(PACKAGES)
+soak-api:
+	scripts/api.sh $$(scripts/releases.sh)
 soak-newest:
 	scripts/newest.sh
 soak-e2e: components # soak-outages and soak-policy run the rest of "make e2e" at full size

@@ -2,7 +2,8 @@
 # Installs the packages for the lab and the tests on a bare Debian machine; quick and
 # silent when nothing is missing. Go itself must be there.
 #
-#	scripts/setup.sh [TIER...]     test: also the programs that tests run
+#	scripts/setup.sh [TIER...]     lab: without root, only what the lab cannot do without
+#	                               test: also the programs that tests run; without root, they may be missing
 #	                               e2e: helm, and the programs of the e2e tier's nodes
 #	                               rules: promtool, for the tests of alerts and dashboard
 #	                               guest: the emulator and the kernel of the guest tier, or those in CNIKIT_KERNELS
@@ -35,11 +36,13 @@ links_c() { # gcc with the C library's headers: the race detector needs cgo
 		gcc -x c -o /dev/null - 2>/dev/null
 }
 
-needed=(git:git ip:iproute2 bridge:iproute2 unshare:util-linux mount:mount iptables:iptables)
+lab=(ip:iproute2 bridge:iproute2 unshare:util-linux mount:mount)
+needed=("${lab[@]}" git:git iptables:iptables)
 modules=(go.mod)
-guests= rules= helm=
+guests= rules= helm= cgo=yes
 for tier; do
 	case $tier in
+	lab) ;;
 	test) # eBPF programs of tests, the reference plugins' suites, a DHCP server (dnsmasq-base has no service)
 		needed+=(strace:strace clang:clang llvm-strip:llvm ping:iputils-ping nft:nftables dnsmasq:dnsmasq-base)
 		needed+=(busybox:busybox-static sysctl:procps setpriv:util-linux)
@@ -66,23 +69,29 @@ for tier; do
 	guest) # amd64 alone; elsewhere its tests report that
 		[ "$(uname -m)" != x86_64 ] || guests=yes needed+=(qemu-system-x86_64:qemu-system-x86 xz:xz-utils depmod:kmod busybox:busybox-static)
 		;;
-	*) die "unknown tier $tier: leave it out, or use test, e2e, rules, guest, arm64, image, kind or sandbox" ;;
+	*) die "unknown tier $tier: leave it out, or use lab, test, e2e, rules, guest, arm64, image, kind or sandbox" ;;
 	esac
 done
+
+# Only root can install packages, so ask others for as few as possible. A test that lacks a program is skipped.
+[ "$(id -u)" = 0 ] || case $* in
+lab) needed=("${lab[@]}") cgo= ;;
+test) needed=() cgo= ;;
+esac
 
 missing=()
 PATH=$PATH:/usr/sbin:/sbin
 for pair in "${needed[@]}"; do
 	command -v "${pair%%:*}" >/dev/null || missing+=("${pair#*:}")
 done
-links_c || missing+=(gcc libc6-dev)
+[ -z "$cgo" ] || links_c || missing+=(gcc libc6-dev)
 # Modules are fetched over TLS.
 [ -n "${SSL_CERT_FILE:-}${SSL_CERT_DIR:-}" ] || [ -e /etc/ssl/certs/ca-certificates.crt ] ||
 	[ -e /etc/pki/tls/certs/ca-bundle.crt ] || missing+=(ca-certificates)
 install() { # the missing packages
 	mapfile -t missing < <(printf '%s\n' "${missing[@]}" | sort -u)
 	command -v apt-get >/dev/null || die "missing: ${missing[*]} (Debian's names); apt-get is not available, so install them by hand"
-	[ "$(id -u)" = 0 ] || die "missing: ${missing[*]}; run as root: apt-get install ${missing[*]}"
+	[ "$(id -u)" = 0 ] || die "missing: ${missing[*]}; install with: sudo apt-get install ${missing[*]}"
 	echo "setup: installing ${missing[*]}"
 	# With its lists, which a mirror may have changed meanwhile. A machine that was just
 	# started may be upgrading itself.

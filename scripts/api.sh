@@ -1,0 +1,49 @@
+#!/usr/bin/env bash
+# Checks that importers of these releases still build, also if they import packages under examples.
+#
+#	scripts/api.sh RELEASE...
+set -euo pipefail
+cd "$(dirname "$0")/.."
+: "${1:?name a release}"
+export CGO_ENABLED=0 GOGC=400
+
+module=$(go list -m)
+cache=${XDG_CACHE_HOME:-$HOME/.cache}/cnikit/api/$(go env GOVERSION)-$(git hash-object internal/tools/linters/go.mod)
+work=$(mktemp -d)
+trap 'rm -rf "$work"' EXIT
+
+write_api() { "$work/apidiff" -m -w "$1" "$module" 2>&1 | sed '/^Ignoring internal package/d'; }
+
+# A released API never changes, and reading it means compiling that commit.
+save_api() { # COMMIT
+	local tree=$work/$1 saved=$cache/$1
+	mkdir -p "$tree" "$cache"
+	git archive "$1" | tar -x -C "$tree"
+
+	# A command must stay, but its names cannot be imported.
+	go -C "$tree" list -f '{{if eq .Name "main"}}- {{.ImportPath}}.{{end}}' ./... | sed "s|^- $module|- .|" >"$saved.ignored"
+	(cd "$tree" && write_api "$saved.$$")
+	mv "$saved.$$" "$saved.api"
+}
+
+GOTOOLCHAIN=auto scripts/retry.sh go -C internal/tools/linters mod download
+GOTOOLCHAIN=auto go build -C internal/tools/linters -o "$work/" golang.org/x/exp/cmd/apidiff
+write_api "$work/head.api"
+
+status=0
+for release; do
+	commit=$(git rev-parse --quiet --verify --short=10 "$release^{commit}") ||
+		{ echo "the clone lacks the released commit $release: fetch the whole history (git fetch --unshallow)" && exit 1; }
+	[ -f "$cache/$commit.api" ] || save_api "$commit"
+
+	# It exits with status 0 even if it finds a break.
+	changes=$("$work/apidiff" -m -incompatible "$cache/$commit.api" "$work/head.api" 2>&1)
+	changes=$(grep -vF -e 'Ignoring internal package' -f "$cache/$commit.ignored" <<<"$changes" || true)
+	if [ -z "$changes" ]; then
+		echo "compatible with the API of $release"
+	else
+		printf 'incompatible with the API of %s:\n%s\n' "$release" "$changes"
+		status=1
+	fi
+done
+exit "$status"
