@@ -1,4 +1,4 @@
-# Runs .ci/run, which has all checks that a change must pass, and the parts that need Docker.
+# Runs all sections of .ci/run, including the slow ones, and the parts that need Docker.
 name: ci
 
 on:
@@ -24,7 +24,10 @@ jobs:
         sections: # a test compares them with the sections of .ci/run
           - format modules lint workflows api
           - cross oldest
-          - lab tests
+          - lab tests unit-race chart user
+          - unprivileged peers tools
+          - race
+          - cluster
     steps:
       - uses: actions/checkout@3d3c42e5aac5ba805825da76410c181273ba90b1 # v7.0.1
         with:
@@ -33,7 +36,7 @@ jobs:
       - uses: ./.github/actions/run
         with:
           cache: ${{ matrix.sections }}
-          kernels: ${{ contains(matrix.sections, 'tests') && '6.12' || '' }}
+          kernels: ${{ (matrix.sections == 'race' || contains(matrix.sections, 'peers')) && '6.12' || '' }}
           command: bash .ci/run setup ${{ matrix.sections }} clean
 
   arm64:
@@ -47,10 +50,7 @@ jobs:
       - uses: ./.github/actions/run
         with:
           cache: arm64
-          # Guests need amd64. "make test" would add a cluster and the race detector, which the other job covers.
-          command: >-
-            make lab && scripts/setup.sh test rules &&
-            CNIKIT_NO_GUESTS=1 CGO_ENABLED=0 GOFLAGS=-buildvcs=false go test -vet=off -count=1 -timeout 30m ./...
+          command: bash .ci/run setup lab tests clean
 
   tutorial:
     runs-on: ubuntu-24.04 # it has Docker, kind and kubectl

@@ -54,13 +54,13 @@ jobs:
         run: echo "list=$(make -s soak-kernels PART=${{ matrix.part }})" >>"$GITHUB_OUTPUT"
       - uses: ./.github/actions/run
         with:
-          cache: lab tests # as in ci.yml
+          cache: cluster # as in ci.yml, whose job has built Kubernetes
           kernels: ${{ steps.kernels.outputs.list }}
           command: make soak-${{ matrix.part }}
 
   newest-go:
     runs-on: ubuntu-24.04
-    timeout-minutes: 120
+    timeout-minutes: 150
     steps:
       - uses: actions/checkout@3d3c42e5aac5ba805825da76410c181273ba90b1 # v7.0.1
         with:
@@ -69,6 +69,6 @@ jobs:
       - uses: ./.github/actions/run
         with:
           go: stable
-          cache: lab tests
+          cache: newest
           kernels: "6.12"
-          command: bash .ci/run setup vet lab tests clean
+          command: bash .ci/run setup vet lab race chart peers tools cluster clean

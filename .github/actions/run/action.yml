@@ -34,7 +34,7 @@ runs:
         key: go-${{ inputs.cache }}-${{ steps.go.outputs.go-version }}-${{ hashFiles('**/go.sum') }}
         restore-keys: go-${{ inputs.cache }}-${{ steps.go.outputs.go-version }}-
     - name: Cache guest kernels, helm and the programs of Kubernetes
-      if: contains(inputs.cache, 'tests')
+      if: inputs.kernels != '' || inputs.cache == 'cluster' || contains(inputs.cache, 'chart')
       uses: actions/cache@27d5ce7f107fe9357f9df03efb73ab90386fccae # v5.0.5
       with:
         path: |

@@ -10,15 +10,15 @@ import (
 )
 
 func TestWorkflowRunsEverySection(t *testing.T) {
-	all := regexp.MustCompile(`(?m)^sections=\((.*)\)$`).FindStringSubmatch(read(t, repository, ".ci/run"))
+	all := regexp.MustCompile(`(?m)^gate=\((.*)\)\nslow=\((.*)\)$`).FindStringSubmatch(read(t, repository, ".ci/run"))
 	require.NotNil(t, all)
 	workflow := read(t, repository, ".github/workflows/ci.yml")
 	require.Contains(t, workflow, "bash .ci/run setup ${{ matrix.sections }} clean\n")
 	run := []string{"setup", "clean"}
-	for _, line := range regexp.MustCompile(`(?m)^ {10}- ([a-z ]+)$`).FindAllStringSubmatch(workflow, -1) {
+	for _, line := range regexp.MustCompile(`(?m)^ {10}- ([a-z -]+)$`).FindAllStringSubmatch(workflow, -1) {
 		run = append(run, strings.Fields(line[1])...)
 	}
-	require.ElementsMatch(t, strings.Fields(all[1]), run)
+	require.ElementsMatch(t, strings.Fields(all[1]+" "+all[2]), run)
 }
 
 func TestOnlyNightlyJobsFollowGoReleases(t *testing.T) {
