@@ -36,7 +36,6 @@ type tools struct {
 	*testing.T
 	root, deploy, chart string
 	helmPath, cache     string
-	programs            *binaries.Set
 
 	cluster *cluster.Cluster
 	core    typed.CoreV1Interface
@@ -50,14 +49,20 @@ func newTools(t *testing.T) tools {
 	s := tools{T: t, root: root, deploy: filepath.Join(root, "examples/bridge-vxlan/deploy"), cache: t.TempDir()}
 	s.chart = filepath.Join(s.deploy, "chart")
 	s.helmPath = strings.TrimSpace(s.output(exec.CommandContext(t.Context(), filepath.Join(root, "scripts/helm.sh"))))
-	s.programs, err = binaries.Ensure(t.Context(), binaries.Options{Log: t.Output()})
-	require.NoError(t, err)
 	return s
+}
+
+// programs builds Kubernetes unless it is cached. That takes minutes, so a test that needs it belongs in the section
+// cluster of .ci/run.
+func (s tools) programs() *binaries.Set {
+	set, err := binaries.Ensure(s.Context(), binaries.Options{Log: s.Output()})
+	require.NoError(s, err)
+	return set
 }
 
 // start starts the API server.
 func (s *tools) start() {
-	c, err := cluster.Start(s.Context(), cluster.Options{Binaries: s.programs, APIOnly: true, Log: s.Output()})
+	c, err := cluster.Start(s.Context(), cluster.Options{Binaries: s.programs(), APIOnly: true, Log: s.Output()})
 	require.NoError(s, err)
 	s.Cleanup(func() { require.NoError(s, c.Close(context.WithoutCancel(s.Context()))) })
 	config := c.Config()
@@ -125,7 +130,7 @@ func (s tools) kustomize(namespace string, components ...string) string {
 		text += "  - " + filepath.Join(base, "components", c) + "\n"
 	}
 	require.NoError(s, os.WriteFile(filepath.Join(dir, "kustomization.yaml"), []byte(text), 0o600))
-	return s.output(exec.CommandContext(s.Context(), s.programs.Path("kube/kubectl"), "kustomize", dir))
+	return s.output(exec.CommandContext(s.Context(), s.programs().Path("kube/kubectl"), "kustomize", dir))
 }
 
 // components returns the names of all components.
