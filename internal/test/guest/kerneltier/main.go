@@ -216,12 +216,13 @@ func runInGuest(ctx context.Context, kernel string, args []string) error {
 }
 
 // printSkips counts the tests that the guest could not run, by reason.
-func printSkips(reasons string) {
+func printSkips(records string) {
 	counts := map[string]int{}
-	for reason := range strings.Lines(reasons) {
+	for record := range strings.Lines(records) {
+		reason, _, _ := strings.Cut(record, "\t")
 		counts[reason]++
 	}
 	for _, reason := range slices.Sorted(maps.Keys(counts)) {
-		fmt.Fprintf(os.Stdout, "skipped %d: %s", counts[reason], reason)
+		fmt.Fprintf(os.Stdout, "skipped %d that need %s\n", counts[reason], reason)
 	}
 }

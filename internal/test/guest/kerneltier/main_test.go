@@ -50,7 +50,7 @@ func TestTestsFollowTheKernel(t *testing.T) {
 	out, err := goTest(t, guest.Usual, "datapath", "TestRareInstructions")
 	require.NoError(t, err, out)
 	assert.Contains(t, out, "--- PASS: TestRareInstructions/may_goto (")
-	assert.Contains(t, out, `skipped 1: the eBPF feature "ordered loads and stores" needs Linux 6.15`)
+	assert.Contains(t, out, "skipped 1 that need Linux 6.15\n")
 
 	out, err = goTest(t, guest.Usual, "datapath/attach", "TestProbe")
 	require.NoError(t, err, out)
