@@ -52,8 +52,8 @@ setup: ## Install the packages for the lab and the tests (Debian, root).
 
 .PHONY: setup-lab
 setup-lab:
-	@scripts/setup.sh lab
 	@scripts/lab.sh --check $(LABFLAGS)
+	@scripts/setup.sh lab
 
 # With CI=true, no test may lack a program.
 IN_CI := $(filter true,$(CI))

@@ -36,4 +36,5 @@ own_pids=(unshare --pid --kill-child --mount-proc)
 scripts/userns.sh "${own_pids[@]}" true 2>/dev/null || own_pids=()
 scripts/userns.sh "${own_pids[@]}" "${lab[@]}"
 
-echo "The lab ran in a user namespace. Root would add the eBPF extension: $as_root"
+help=' --?h(elp)? '
+[[ " $* " =~ $help ]] || echo "The lab ran in a user namespace. Root would add the eBPF extension: $as_root"

@@ -2,8 +2,8 @@
 # Installs the packages for the lab and the tests on a bare Debian machine; quick and
 # silent when nothing is missing. Go itself must be there.
 #
-#	scripts/setup.sh [TIER...]     lab: without root, only what the lab cannot do without
-#	                               test: also the programs that tests run; without root, they may be missing
+#	scripts/setup.sh [TIER...]     lab: the programs that the lab runs
+#	                               test: also the programs that tests run
 #	                               e2e: helm, and the programs of the e2e tier's nodes
 #	                               rules: promtool, for the tests of alerts and dashboard
 #	                               guest: the emulator and the kernel of the guest tier, or those in CNIKIT_KERNELS
@@ -73,10 +73,11 @@ for tier; do
 	esac
 done
 
-# Only root can install packages, so ask others for as few as possible. A test that lacks a program is skipped.
-[ "$(id -u)" = 0 ] || case $* in
+# Where this script cannot install packages, it asks for as few as possible. A test that lacks a program is skipped.
+can_install() { [ "$(id -u)" = 0 ] && command -v apt-get >/dev/null; }
+can_install || case $* in
 lab) needed=("${lab[@]}") cgo= ;;
-test) needed=() cgo= ;;
+test) needed=() cgo= modules=(go.mod) ;;
 esac
 
 missing=()

@@ -25,7 +25,7 @@ remedy() { # KIND SUBJECT
 
 	case $1,$mode,$(id -u) in
 	program,*) echo "${sudo}apt-get install $(package_of "$2") && make test" ;;
-	module,*) echo "${sudo}modprobe $2 && make test" ;;
+	br_netfilter,*) echo "${sudo}modprobe br_netfilter && make test   # your firewall then filters your bridges too" ;;
 	soak,*) echo "$make soak-$2" ;;
 	kernel,*) echo "$make soak-middle-datapath soak-oldest-{cnitest,cni,overlay,agent-1,agent-2,rest} KERNEL=newest" ;;
 	*,root,*) echo "make test TESTFLAGS=-v, which prints the cause" ;;

@@ -13,7 +13,10 @@ trap 'exit 130' INT
 trap 'exit 143' TERM
 
 enter=scripts/userns.sh
-[ "$mode" != none ] || enter=env
+if [ "$mode" = none ]; then
+	echo "Namespaces are not available, so the kernel tests will be skipped. The summary says how to run them."
+	enter=env
+fi
 
 # Tests wait for the kernel more than they compute, so more of them run at once than there are
 # processors. "make lint" runs vet. GOGC speeds up the compiler, and must not reach the tests.
@@ -25,7 +28,8 @@ echo
 echo "Further tests: CNIKIT_SCALE=1 make test (the long ones), make guest (another kernel), make e2e (Kubernetes)."
 scripts/skips.sh "$mode" <"$CNIKIT_SKIPS"
 case $mode in
-userns) echo "The tests ran in a user namespace. Root would add those of eBPF, and the others that need sudo above." ;;
+userns) echo "The tests ran in a user namespace. Root would mainly add the eBPF tests." ;;
 none) scripts/userns.sh --explain ;;
 esac
+if [ "$status" = 0 ]; then echo "All tests that ran have passed."; else echo "Some tests FAILED; see above."; fi
 exit "$status"

@@ -65,6 +65,6 @@ func BridgeNetfilter(t testing.TB) {
 	t.Helper()
 	NetAdmin(t)
 	if !HasBridgeNetfilter() {
-		requirement{"the module br_netfilter", loadModule, "br_netfilter"}.unmet(t, "load it with modprobe")
+		requirement{what: "the module br_netfilter", remedy: loadBrNetfilter}.unmet(t, "load it with modprobe")
 	}
 }

@@ -22,11 +22,11 @@ type requirement struct {
 type remedy string
 
 const (
-	becomeRoot     remedy = "root"
-	installProgram remedy = "program"
-	loadModule     remedy = "module"
-	useOtherKernel remedy = "kernel"
-	runSoakPart    remedy = "soak"
+	becomeRoot      remedy = "root"
+	installProgram  remedy = "program"
+	loadBrNetfilter remedy = "br_netfilter"
+	useOtherKernel  remedy = "kernel"
+	runSoakPart     remedy = "soak"
 )
 
 // unmet ends the test: skipped locally, failed with CI=true. The cause is an error or a string.

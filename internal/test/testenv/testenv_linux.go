@@ -63,7 +63,7 @@ func NetAdmin(t testing.TB) {
 func RealRoot(t testing.TB) {
 	t.Helper()
 	kernelTier(t)
-	Need(t, "root outside user namespaces, as for eBPF", loadProgram(""))
+	Need(t, "root on the host, mostly for eBPF", loadProgram(""))
 }
 
 // BPF declares that the test loads the programs of package datapath. It needs [RealRoot] and the eBPF of Linux 6.1.
