@@ -244,6 +244,7 @@ func TestThreadWithoutWayBackIsDiscarded(t *testing.T) {
 	testenv.NetAdmin(t)
 	unshare := testenv.Tool(t, "unshare")
 	if os.Getenv("CNIKIT_TEST_NO_WAY_BACK") == "" {
+		testenv.UserNamespaces(t)
 		child := exec.Command(unshare, "-r", os.Args[0], "-test.run=^"+t.Name()+"$", "-test.v")
 		child.Env = append(os.Environ(), "CNIKIT_TEST_NO_WAY_BACK=1")
 		out, err := child.CombinedOutput()

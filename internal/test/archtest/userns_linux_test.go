@@ -81,7 +81,7 @@ func TestMakeTestReportsTheResultOfGoTest(t *testing.T) {
 
 	for _, c := range []struct{ prepare, want string }{
 		{"", "ran in a user namespace"},
-		{forbidUserNamespaces, "neither is available"},
+		{forbidUserNamespaces, "sysctl user.max_user_namespaces="},
 	} {
 		out, err := unprivileged(t, c.prepare, "make", "test", "GO=true")
 		require.NoError(t, err, out)
