@@ -8,8 +8,12 @@ set -euo pipefail
 version=4.2.0
 cache=${XDG_CACHE_HOME:-$HOME/.cache}/cnikit/helm/$version
 
+# Parallel tests call this script together, and only the first should install. macOS has no flock.
+mkdir -p "$cache"
+exec 9<"$cache"
+! command -v flock >/dev/null || flock 9
+
 if [ ! -x "$cache/helm" ]; then
-	mkdir -p "$cache"
 	dir=$(mktemp -d "$cache/new.XXXXXX")
 	trap 'rm -rf "$dir"' EXIT
 	echo "helm: installing version $version into $cache" >&2
@@ -18,6 +22,6 @@ if [ ! -x "$cache/helm" ]; then
 		GOBIN=$dir/env/bin GOTOOLCHAIN=auto GOFLAGS='' GOOS='' GOARCH='' CGO_ENABLED=0 \
 			"$(dirname "$0")/retry.sh" go install "helm.sh/helm/v4/cmd/helm@v$version" >&2
 	fi
-	mv -f "$dir/env/bin/helm" "$cache/helm" # whole or not at all, also if two processes install it
+	mv -f "$dir/env/bin/helm" "$cache/helm" # whole or not at all
 fi
 echo "$cache/helm"
