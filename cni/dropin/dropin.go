@@ -4,7 +4,7 @@
 //
 // The installer never edits a conflist. It writes a drop-in, a file in the directory that is named after the network,
 // which containerd 2.1 and CRI-O 1.33 append to the network's plugins. It needs Linux and write access to the runtime's
-// two directories, but no capability, RBAC permission or socket. See [Ship a plugin] for the limits.
+// two directories, but no RBAC permission or socket. See [Ship a plugin] for the limits.
 //
 // [Ship a plugin]: https://github.com/cnikit/cnikit/blob/main/docs/sdk/ship-a-plugin.md
 package dropin

@@ -73,7 +73,7 @@ func (in *installer) dropInPath(network string) string {
 
 func (in *installer) executablePath() string { return filepath.Join(in.binDir, in.name) }
 
-// install removes nothing from the node when ctx ends, because SIGTERM also precedes an upgrade or a reboot.
+// install keeps the plugin on the node until ctx ends.
 func (in *installer) install(ctx context.Context, config string) error {
 	in.clearStatus()
 	defer in.clearStatus()
@@ -82,7 +82,39 @@ func (in *installer) install(ctx context.Context, config string) error {
 	if err := in.prepare(ctx, config); err != nil {
 		return err
 	}
+	if err := in.maintain(ctx); err != nil {
+		return err
+	}
+	return in.uninstallIfRemoved(context.WithoutCancel(ctx))
+}
 
+// A removalDetector is a Prerequisite that stops working without its installer, as kubepod's credentials do.
+type removalDetector interface {
+	// Removed returns a reason if no installer will follow this one, and "" in any doubt.
+	Removed(ctx context.Context, executable string) (reason string)
+}
+
+// uninstallIfRemoved usually leaves everything in place, because SIGTERM also precedes an upgrade or a reboot.
+func (in *installer) uninstallIfRemoved(ctx context.Context) error {
+	detector, ok := in.prerequisite.(removalDetector)
+	if !ok || in.executableOnly || !in.isInstalled() {
+		return nil
+	}
+	if in.tryLock() != nil {
+		return nil // the plugin belongs to another installer
+	}
+
+	reason := detector.Removed(ctx, in.executablePath())
+	if reason == "" {
+		return nil
+	}
+
+	in.log.Info("uninstalling the plugin", "reason", reason)
+	return in.uninstall(ctx, false)
+}
+
+// maintain runs a round after each change, and returns nil when ctx ends.
+func (in *installer) maintain(ctx context.Context) error {
 	ctx, cancel := context.WithCancel(ctx)
 	var watcher sync.WaitGroup
 	defer watcher.Wait()

@@ -10,8 +10,13 @@ import (
 	"errors"
 	"fmt"
 	"io"
+	"math/rand/v2"
 	"net/http"
 	"os"
+	"strconv"
+	"time"
+
+	"github.com/cnikit/cnikit/internal/wait"
 )
 
 // maxResponse is well above the 3 MiB that the API server accepts for an object.
@@ -63,6 +68,10 @@ func readKubeconfig(file string) (apiAccess, error) {
 func namespacePath(name string) string      { return "/api/v1/namespaces/" + name }
 func podPath(namespace, name string) string { return namespacePath(namespace) + "/pods/" + name }
 
+func daemonSetPath(namespace, name string) string {
+	return "/apis/apps/v1/namespaces/" + namespace + "/daemonsets/" + name
+}
+
 // A client sends a few requests over one connection. It follows no redirect, and ignores HTTPS_PROXY, which a plugin
 // inherits from a runtime that pulls images through a proxy.
 type client struct {
@@ -80,8 +89,24 @@ func newClient(a apiAccess) *client {
 
 func (c *client) close() { c.transport.CloseIdleConnections() }
 
-// do returns the body of a successful response.
+// do returns the body of a successful response. It honors Retry-After until the deadline, which ctx must have.
 func (c *client) do(ctx context.Context, method, path string, body []byte) ([]byte, error) {
+	deadline, _ := ctx.Deadline()
+	for {
+		text, err := c.send(ctx, method, path, body)
+		var refusal *statusError
+		if !errors.As(err, &refusal) || refusal.retryAfter == 0 {
+			return text, err
+		}
+
+		pause := refusal.retryAfter + rand.N(time.Second/4) // so that the nodes don't return together
+		if pause >= time.Until(deadline) || !wait.Sleep(ctx, pause) {
+			return nil, err
+		}
+	}
+}
+
+func (c *client) send(ctx context.Context, method, path string, body []byte) ([]byte, error) {
 	request, err := http.NewRequestWithContext(ctx, method, c.server+path, bytes.NewReader(body))
 	if err != nil {
 		return nil, err
@@ -101,17 +126,29 @@ func (c *client) do(ctx context.Context, method, path string, body []byte) ([]by
 		return nil, fmt.Errorf("read the API server's response: %w", err)
 	}
 	if response.StatusCode/100 != 2 {
-		refusal := &statusError{code: response.StatusCode}
-		_ = json.Unmarshal(text, refusal) // a load balancer sends no Status object
-		return nil, refusal
+		return nil, newStatusError(response, text)
 	}
 	return text, nil
 }
 
 // A statusError is a response other than success.
 type statusError struct {
-	code    int
-	Message string
+	code       int
+	date       time.Time     // by the server's clock; zero: unknown
+	retryAfter time.Duration // 0: the server has not asked for another attempt
+	Message    string
+}
+
+func newStatusError(response *http.Response, body []byte) *statusError {
+	e := &statusError{code: response.StatusCode}
+	_ = json.Unmarshal(body, e) // a load balancer sends no Status object
+	e.date, _ = http.ParseTime(response.Header.Get("Date"))
+
+	busy := e.code == http.StatusTooManyRequests || e.code >= http.StatusInternalServerError
+	if seconds, err := strconv.ParseUint(response.Header.Get("Retry-After"), 10, 16); busy && err == nil {
+		e.retryAfter = time.Duration(max(seconds, 1)) * time.Second
+	}
+	return e
 }
 
 func (e *statusError) Error() string {
@@ -121,4 +158,9 @@ func (e *statusError) Error() string {
 func hasStatus(err error, code int) bool {
 	var refusal *statusError
 	return errors.As(err, &refusal) && refusal.code == code
+}
+
+// isRejection reports whether the server has refused the token, or denied it the request.
+func isRejection(err error) bool {
+	return hasStatus(err, http.StatusUnauthorized) || hasStatus(err, http.StatusForbidden)
 }

@@ -8,6 +8,7 @@ import (
 	"errors"
 	"flag"
 	"fmt"
+	"log/slog"
 	"math/rand/v2"
 	"net"
 	"net/http"
@@ -35,30 +36,45 @@ const (
 // Main is [dropin.Main] with an installer that also keeps the credentials for [Read] on the node.
 //
 // The installer requests tokens for the ServiceAccount NAME-reader in its own namespace, where NAME is the plugin's
-// type. Allow that account only to get Pods and Namespaces. A token is not bound to the installer's pod, so it works
-// until it expires; the flag -token-lifetime of the command install changes the default of 24 hours.
+// type. Allow that account only to get Pods, Namespaces and the installer's DaemonSet. A token is not bound to the
+// installer's pod, so it works until it expires, by default after 24 hours; the command install takes -token-lifetime.
 //
 // Each token is tried before it is stored, and the plugin is installed only after the first one works. The installer
 // renews it at least every ten minutes, and within seconds after the CA changes or the API server rejects the plugin.
 // If that fails, it keeps the old token and becomes unready. The command uninstall removes the credentials.
+//
+// Without its installer, such a plugin would soon block all new pods. So at SIGTERM, the installer removes its drop-in
+// if its DaemonSet or namespace is gone or terminating, or if the plugin's access was revoked and cannot be renewed. In
+// every other case, including an API outage, the plugin stays in force.
 func Main(name string, h cni.Handler) {
+	c := newCredentials(name)
 	if os.Getenv(names.FakeAPI) != "" {
-		dropin.Main(name, h)
+		dropin.MainWith(name, h, fakeCredentials{c})
 	}
-	dropin.MainWith(name, h, newCredentials(name))
+	dropin.MainWith(name, h, c)
 }
+
+// fakeCredentials accept the same flags as the real ones, but never call the API server.
+type fakeCredentials struct{ dropin.Prerequisite }
+
+func (fakeCredentials) Ensure(context.Context, string) error { return nil }
 
 // credentials keeps the plugin's kubeconfig current.
 type credentials struct {
-	account  string        // the plugin's ServiceAccount
-	lifetime time.Duration // to request
-	mount    string        // the directory of the installer's own token
-	now      func() time.Time
+	plugin    string        // its type
+	account   string        // the plugin's ServiceAccount
+	daemonSet string        // that runs the installer; "": unknown
+	lifetime  time.Duration // to request
+	recheck   time.Duration // between the checks of Removed
+	mount     string        // the directory of the installer's own token
+	now       func() time.Time
+	log       *slog.Logger
 
 	// Of the last renewal that succeeded:
 	written disk.Identity
 	ca      []byte
 	renewAt time.Time
+	expiry  time.Time // by the server's clock
 
 	// Of the last attempt:
 	err       error
@@ -70,8 +86,9 @@ var _ dropin.Prerequisite = (*credentials)(nil)
 
 func newCredentials(plugin string) *credentials {
 	return &credentials{
-		account: plugin + "-reader", lifetime: 24 * time.Hour,
+		plugin: plugin, account: plugin + "-reader", lifetime: 24 * time.Hour, recheck: 2 * time.Second,
 		mount: "/var/run/secrets/kubernetes.io/serviceaccount", now: time.Now,
+		log: slog.New(slog.NewTextHandler(os.Stderr, nil)),
 	}
 }
 
@@ -95,12 +112,20 @@ func (c *credentials) Ensure(ctx context.Context, executable string) error {
 		return c.err
 	}
 
+	isFirst := c.renewAt.IsZero()
 	c.err = c.renew(ctx, file)
 	if c.err == nil {
 		c.pause = 0
 	}
 	c.pause = min(max(2*c.pause, minPause), maxPause)
 	c.notBefore = c.now().Add(jitter(c.pause))
+
+	if isFirst && c.err == nil {
+		if err := c.findDaemonSet(ctx, file); err != nil {
+			c.log.Warn("cannot read the installer's DaemonSet, so deleting only that may not uninstall the plugin",
+				"error", err)
+		}
+	}
 	return c.err
 }
 
@@ -132,12 +157,12 @@ func (c *credentials) renew(ctx context.Context, file string) error {
 	api := newClient(own)
 	defer api.close()
 
-	token, granted, err := c.requestToken(ctx, api, namespace)
+	granted, err := c.requestToken(ctx, api, namespace)
 	if err != nil {
 		return fmt.Errorf("request a token for ServiceAccount %s/%s: %w", namespace, c.account, err)
 	}
 
-	api.token = token
+	api.token = granted.token
 	if err := tryToken(ctx, api); err != nil {
 		return fmt.Errorf("test the token of ServiceAccount %s/%s: %w", namespace, c.account, err)
 	}
@@ -145,8 +170,9 @@ func (c *credentials) renew(ctx context.Context, file string) error {
 		return err
 	}
 
-	interval := min(max(granted/4, minPause), maxRenewalInterval)
+	interval := min(max(granted.lifetime/4, minPause), maxRenewalInterval)
 	c.written, c.ca = identify(file), own.ca
+	c.expiry = granted.expiry
 	c.renewAt = c.now().Add(jitter(interval))
 	return nil
 }
@@ -175,17 +201,25 @@ func (c *credentials) readOwnAccess() (own apiAccess, namespace string, _ error)
 	return own, strings.TrimSpace(files["namespace"]), nil
 }
 
-// requestToken also returns the lifetime that the server has granted, which can be shorter than the requested one.
-func (c *credentials) requestToken(ctx context.Context, api *client, namespace string) (string, time.Duration, error) {
+// A grant is a token from the API server.
+type grant struct {
+	token    string
+	lifetime time.Duration // can be shorter than the requested one
+	expiry   time.Time     // by the server's clock
+}
+
+func (c *credentials) requestToken(ctx context.Context, api *client, namespace string) (grant, error) {
 	body := fmt.Appendf(nil, `{"spec": {"expirationSeconds": %d}}`, c.lifetime/time.Second)
 	text, err := api.do(ctx, http.MethodPost, namespacePath(namespace)+"/serviceaccounts/"+c.account+"/token", body)
 	switch {
+	case hasStatus(err, http.StatusUnauthorized):
+		return grant{}, fmt.Errorf("%w; it rejects the installer's own token, so delete this pod to get a new one", err)
 	case hasStatus(err, http.StatusForbidden):
-		return "", 0, fmt.Errorf("%w; grant that permission with a Role and a RoleBinding", err)
+		return grant{}, fmt.Errorf("%w; grant that permission with a Role and a RoleBinding", err)
 	case hasStatus(err, http.StatusNotFound):
-		return "", 0, fmt.Errorf("%w; add that ServiceAccount to the manifest", err)
+		return grant{}, fmt.Errorf("%w; add that ServiceAccount to the manifest", err)
 	case err != nil:
-		return "", 0, err
+		return grant{}, err
 	}
 
 	var response struct {
@@ -196,11 +230,12 @@ func (c *credentials) requestToken(ctx context.Context, api *client, namespace s
 		}
 	}
 	if err := json.Unmarshal(text, &response); err != nil || response.Status.Token == "" {
-		return "", 0, errors.New("the API server's response has no token")
+		return grant{}, errors.New("the API server's response has no token")
 	}
 
 	issued := cmp.Or(response.Metadata.CreationTimestamp, c.now()) // the node's clock may be wrong
-	return response.Status.Token, response.Status.ExpirationTimestamp.Sub(issued), nil
+	expiry := response.Status.ExpirationTimestamp
+	return grant{token: response.Status.Token, lifetime: expiry.Sub(issued), expiry: expiry}, nil
 }
 
 // tryToken reads objects in a namespace that doesn't exist. The server checks permissions first, so "not found" proves

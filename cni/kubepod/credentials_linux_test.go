@@ -63,6 +63,7 @@ func TestOnlyWorkingCredentialsAreStored(t *testing.T) {
 		status int
 		want   string
 	}{
+		{tokenPath, http.StatusUnauthorized, "delete this pod"},
 		{tokenPath, http.StatusForbidden, "RoleBinding"},
 		{tokenPath, http.StatusNotFound, "add that ServiceAccount"},
 		{tokenPath, http.StatusCreated, "no token"},

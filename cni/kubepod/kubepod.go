@@ -29,9 +29,10 @@ const timeout = 10 * time.Second
 // Read decodes the request's Pod and its Namespace as [json.Unmarshal] does. Pass pointers to corev1 types, or to
 // structs with only the fields that you need. A nil argument skips that object.
 //
-// Read takes at most ten seconds. The error has [cni.CodeTryAgain] if the API server is unreachable, the credentials
-// are missing or rejected, or an object does not exist yet. It has [cni.CodeInvalidEnvironment] if the request names no
-// pod, or if another Pod has taken its name. For a static pod, Read returns the mirror Pod.
+// Read takes at most ten seconds, and within them honors a busy server's Retry-After. The error has [cni.CodeTryAgain]
+// if the API server is unreachable, the credentials are missing or rejected, or an object does not exist yet. It has
+// [cni.CodeInvalidEnvironment] if the request names no pod, or if another Pod has taken its name. For a static pod,
+// Read returns the mirror Pod.
 //
 // Skip the namespaces that the cluster needs to recover, such as kube-system, before you call Read. It refuses DEL, GC
 // and STATUS, which must work while the API server is down.
@@ -158,9 +159,16 @@ func openSource(env []string) (source, error) {
 	access, err := readKubeconfig(file)
 	if err != nil {
 		return nil, cni.Errorf(cni.CodeTryAgain, "read the plugin's API credentials: %w; "+
-			"check that its installer uses kubepod.Main and is ready on this node", err)
+			"check that its installer uses kubepod.Main and is ready on this node; %s", err, uninstallAdvice())
 	}
 	return apiSource{client: newClient(access), kubeconfig: file}, nil
+}
+
+// uninstallAdvice is for a node that has missed the plugin's removal, for example because it was off.
+func uninstallAdvice() string {
+	executable, _ := os.Executable() // Kubeconfig has already found it
+	return fmt.Sprintf("if the plugin was deleted from the cluster, run '%s uninstall -bin-dir %s' on this node, "+
+		"with -conf-dir if its conflists are not in /etc/cni/net.d", executable, filepath.Dir(executable))
 }
 
 type apiSource struct {
@@ -170,10 +178,11 @@ type apiSource struct {
 
 func (s apiSource) get(ctx context.Context, _, path string) ([]byte, error) {
 	text, err := s.do(ctx, http.MethodGet, path, nil)
-	if hasStatus(err, http.StatusUnauthorized) || hasStatus(err, http.StatusForbidden) {
+	if isRejection(err) {
 		// The installer renews a file that has changed, so it need not poll the API server to notice a revoked token.
 		_ = os.Chtimes(s.kubeconfig, time.Time{}, time.Now())
-		return nil, fmt.Errorf("%w; check that the plugin's installer, which renews its token, is ready on this node", err)
+		return nil, fmt.Errorf("%w; check that the plugin's installer, which renews its token, is ready on this node; %s",
+			err, uninstallAdvice())
 	}
 	return text, err
 }

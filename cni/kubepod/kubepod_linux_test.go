@@ -103,6 +103,32 @@ func TestFailuresOfTheServerMeanTryAgain(t *testing.T) {
 	requireCode(t, cni.CodeTryAgain, readWeb(t))
 }
 
+func TestReadHonorsRetryAfter(t *testing.T) {
+	for _, c := range []struct {
+		status     int
+		retryAfter string
+		retried    bool
+	}{
+		{429, "1", true}, {503, "0", true}, {429, "", false}, {429, "-1", false}, {429, "60", false}, {401, "1", false},
+	} {
+		n := newNode(t)
+		require.NoError(t, n.ensureAfter(0))
+		path := podPath("shop", "web")
+		n.locked(func() { n.retryAfter = c.retryAfter })
+		n.play([]event{answers(c.status, path), afterFirst(path, func(n *node) { clear(n.statuses) })})
+
+		began := time.Now()
+		err := readWeb(t)
+		if c.retried {
+			require.NoError(t, err, c)
+			assert.GreaterOrEqual(t, time.Since(began), time.Second, c)
+		} else {
+			requireCode(t, cni.CodeTryAgain, err)
+			assert.ErrorContains(t, err, "the server's reason", c)
+		}
+	}
+}
+
 func TestRefusedRequestsNeverReachTheServer(t *testing.T) {
 	n := newNode(t)
 	require.NoError(t, n.ensureAfter(0))

@@ -1,5 +1,5 @@
-# Runs the installer on each node. Remove it with "make uninstall". Deleting these objects instead leaves the plugin
-# active without credentials, so only pods in skipped namespaces start until you deploy again.
+# Runs the installer on each node. Deleting these objects uninstalls the plugin wherever an installer is running;
+# "make uninstall" also waits for the other nodes.
 apiVersion: apps/v1
 kind: DaemonSet
 metadata:
@@ -36,7 +36,7 @@ spec:
           securityContext:
             readOnlyRootFilesystem: true
             allowPrivilegeEscalation: false
-            capabilities: {drop: [ALL]} # add DAC_OVERRIDE if root doesn't own the node's directories
+            capabilities: {drop: [ALL], add: [DAC_OVERRIDE]} # another user may own the node's directories
             seLinuxOptions: {type: spc_t} # with SELinux, other types may not write to them
           volumeMounts:
             - {name: conf, mountPath: /etc/cni/net.d}
@@ -57,6 +57,8 @@ kind: ClusterRole
 metadata: {name: sidecar-redirect-reader}
 rules:
   - {apiGroups: [""], resources: [pods, namespaces], verbs: [get]}
+  # This tells a deletion from a rollout. If you rename the DaemonSet, rename it here too.
+  - {apiGroups: [apps], resources: [daemonsets], resourceNames: [sidecar-redirect], verbs: [get]}
 ---
 apiVersion: rbac.authorization.k8s.io/v1
 kind: ClusterRoleBinding
