@@ -86,7 +86,7 @@ func (t *networkTrial) cycle() (*attachment, State) {
 		a.version = v
 	}
 	if err := t.attachTo(t.network, a); err != nil { // as without IPv6
-		t.note("the plugin is not tested behind %s, which this machine cannot imitate: %v", t.network.name, err)
+		t.noteUntested("the plugin is not tested behind %s, which this machine cannot imitate: %v", t.network.name, err)
 		return nil, nil
 	}
 	before := t.snapshot(a)
@@ -112,11 +112,18 @@ func (t *networkTrial) judgeRefusal(a *attachment, add reply) {
 	if add.crashed() {
 		t.report("ADD crashes: "+add.String(), "protocol/result", "protocol/error", "results/"+a.version)
 	} else {
-		t.note("the plugin refuses to run behind %s: %s", t.network.name, shortened(add.errorText()))
+		t.noteUntested("the plugin refuses to run behind %s: %s", t.network.name, shortened(add.errorText()))
 	}
 
 	if del := t.needAnswer(t.do(t.withoutPrevious(a))); del.crashed() {
 		t.report("DEL after the failed ADD crashes: "+del.String(), "del/never-added")
+	}
+}
+
+// noteUntested is silent about macvlan. A sound plugin may need the node's end, and authors' tests fail on any note.
+func (t *networkTrial) noteUntested(format string, args ...any) {
+	if !t.network.macvlan {
+		t.note(format, args...)
 	}
 }
 

@@ -21,7 +21,11 @@ type bareRequest = cni.Request[struct{}]
 
 // behindNetworks examines a plugin that calls do in ADD, CHECK and DEL, and passes prevResult on.
 func behindNetworks(t *testing.T, do func(*bareRequest) error) *cnitest.Report {
-	testenv.Kernel(t, testenv.Bridge, testenv.Veth)
+	testenv.Kernel(t, testenv.Bridge, testenv.Veth, testenv.MACVLAN)
+	return examineChained(t, "chaining/other-networks", do)
+}
+
+func examineChained(t *testing.T, id string, do func(*bareRequest) error) *cnitest.Report {
 	handle := func(_ context.Context, r *bareRequest) error { return do(r) }
 	plugin := cni.Plugin[struct{}]{
 		Type: "mine", Check: handle, Del: handle, Status: cni.Ready[struct{}], GC: cni.NoState[struct{}],
@@ -31,7 +35,7 @@ func behindNetworks(t *testing.T, do func(*bareRequest) error) *cnitest.Report {
 	target := cnitest.Target{
 		Handler: plugin.Handler(), Profile: cnitest.ProfileChained, Config: []byte(`{"type": "mine"}`),
 	}
-	report, err := cnitest.Examine(t.Context(), target, cnitest.Options{Strict: true, Run: "^chaining/other-networks$"})
+	report, err := cnitest.Examine(t.Context(), target, cnitest.Options{Strict: true, Run: "^" + id + "$"})
 	require.NoError(t, err)
 	return report
 }
@@ -54,6 +58,9 @@ func TestMistakesAboutTheNetworkAreFoundAndNamed(t *testing.T) {
 		"one IP":      {in(cni.CommandAdd, func(r *cni.Result) { r.IPs = r.IPs[:1] }), "Cilium"},
 		"a first one": {in(cni.CommandAdd, func(r *cni.Result) { _ = r.Interfaces[0] }), "older Calico"},
 		"an index":    {in(cni.CommandCheck, func(r *cni.Result) { _ = *r.IPs[0].Interface }), "Calico, older Calico"},
+		"a host end": {in(cni.CommandAdd, func(r *cni.Result) {
+			_ = r.Interfaces[slices.IndexFunc(r.Interfaces, func(i cni.Interface) bool { return i.Sandbox == "" })]
+		}), "older Calico, macvlan"},
 		"one route": {
 			in(cni.CommandAdd, func(r *cni.Result) { r.Routes = r.Routes[:min(len(r.Routes), 1)] }), "Cilium, flannel",
 		},
@@ -116,4 +123,42 @@ func TestRefusingANetworkIsOnlyANote(t *testing.T) {
 	require.Equal(t, cnitest.Kept, report.Outcomes[0].Verdict, report.Outcomes[0])
 	require.Len(t, report.Notes, 1)
 	require.Regexp(t, "Cilium.*dual-stack is not supported", report.Notes[0])
+}
+
+func TestAPluginMayNeedTheHostEnd(t *testing.T) {
+	refusals := 0
+	report := behindNetworks(t, func(r *bareRequest) error {
+		node, err := netif.Current()
+		if err != nil {
+			return err
+		}
+		defer node.Close()
+
+		_, err = ifconfig.HostEnd(r, node)
+		if r.Command == cni.CommandAdd && errors.Is(err, netif.ErrWrongKind) {
+			refusals++
+		}
+		return err
+	})
+
+	require.Equal(t, 1, refusals)
+	require.Equal(t, cnitest.Kept, report.Outcomes[0].Verdict, report.Outcomes[0])
+	require.Empty(t, report.Notes)
+}
+
+func TestTheFixForArgumentsNamesTheCause(t *testing.T) {
+	testenv.Kernel(t, testenv.Veth)
+	for fix, trips := range map[string]func(cni.Pod) bool{
+		"^ignore unknown arguments":       func(pod cni.Pod) bool { return pod.Name != "" },
+		"without K8S_POD_NAMESPACE.*pod$": func(pod cni.Pod) bool { return pod.Name != "" && pod.Namespace == "" },
+	} {
+		report := examineChained(t, "protocol/arguments", func(r *bareRequest) error {
+			if trips(r.Pod()) {
+				return errors.New("unexpected arguments")
+			}
+			return nil
+		})
+		require.Equal(t, cnitest.Broken, report.Outcomes[0].Verdict)
+		require.Regexp(t, fix, report.Outcomes[0].Fix)
+	}
 }

@@ -210,9 +210,18 @@ func protocolArguments(p *caseEnv) {
 		}
 	}
 
-	for _, args := range []string{"IgnoreUnknown=1;" + pod.String(), "K8S_POD_NAME=web-0;IgnoreUnknown=1"} {
+	add := func(args string) {
 		p.expectSuccess(fmt.Sprintf("ADD with CNI_ARGS=%q", args), p.newAddRequest("CNI_ARGS="+args))
 	}
+	add("IgnoreUnknown=1;" + pod.String())
+	add(pod.String() + ";IgnoreUnknown=1")
+	if len(p.faults) > 0 {
+		return
+	}
+
+	p.fix = "expect K8S_POD_NAME without K8S_POD_NAMESPACE, as Podman sends it; " +
+		"a container without a namespace is not a Kubernetes pod"
+	add("K8S_POD_NAME=web-0;IgnoreUnknown=1")
 }
 
 func protocolOptional(p *caseEnv) {

@@ -10,6 +10,8 @@ import (
 	"os/exec"
 	"time"
 
+	"github.com/vishvananda/netlink"
+
 	"github.com/cnikit/cnikit/internal/kernel/netns"
 )
 
@@ -51,3 +53,5 @@ func isNoSpace(error) bool           { return false }
 func ownGroup(*exec.Cmd) {}
 
 func removeTree(dir string) error { return os.RemoveAll(dir) }
+
+func addMacvlan(_, _ *Namespace, _ *netlink.Veth) error { return errors.ErrUnsupported }

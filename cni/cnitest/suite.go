@@ -344,6 +344,7 @@ func (x *suite) runOnNode(ctx context.Context, c suiteCase) (o Outcome) {
 		}
 		if len(p.faults) > 0 {
 			o = Outcome{CaseInfo: c.CaseInfo, Verdict: Broken, Seen: strings.Join(p.faults, "\n")}
+			o.Fix = cmp.Or(p.fix, o.Fix)
 			if p.advice != "" {
 				o.Fix = p.advice + " Else: " + o.Fix
 			}

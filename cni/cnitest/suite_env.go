@@ -33,6 +33,7 @@ type caseEnv struct {
 	faults  []string      // the violations of the rule found so far
 	failed  bool          // the case could not be run
 	advice  string        // goes before the case's own fix in the report
+	fix     string        // replaces the case's own fix
 	mounts  *netns.Mounts // nil: the mounts of this process
 
 	inherited       []string // faults that the author of a plugin on skel cannot fix

@@ -21,6 +21,7 @@ type podNetwork struct {
 	name    string
 	version string // of its conflist, if that matters
 	bridged bool   // otherwise the node routes to the pod
+	macvlan bool   // the pod has no interface on the node
 	hostMAC string // of the node's end; "" is random
 	result  string // [caseEnv.attachTo] replaces the variables
 }
@@ -76,6 +77,11 @@ func podNetworks() []podNetwork {
 				"ips": [{"address": "198.18.1.$N/24", "gateway": "198.18.1.1", "interface": 2}],
 				"routes": [{"dst": "198.18.0.0/16"}, {"dst": "0.0.0.0/0", "gw": "198.18.1.1"}]}`,
 		},
+		{ // containernetworking/plugins, plugins/main/macvlan
+			name: "macvlan (no interface on the node)", macvlan: true,
+			result: `{"interfaces": [` + container + `], "routes": [{"dst": "0.0.0.0/0"}],
+				"ips": [{"address": "198.18.1.$N/24", "gateway": "198.18.1.1", "interface": 0}]}`,
+		},
 	}
 }
 
@@ -100,7 +106,12 @@ func (p *caseEnv) attachTo(network podNetwork, a *attachment) error {
 	p.must(err)
 	a.prepared = true
 
-	if err := p.node.withConn(func(c *nl.Conn) error { return network.setUpNode(c, pair, result.IPs) }); err != nil {
+	if network.macvlan {
+		err = addMacvlan(p.node, a.ns, pair)
+	} else {
+		err = p.node.withConn(func(c *nl.Conn) error { return network.setUpNode(c, pair, result.IPs) })
+	}
+	if err != nil {
 		return err
 	}
 	return a.ns.withConn(func(c *nl.Conn) error { return setUpPod(c, a.ifname, result) })

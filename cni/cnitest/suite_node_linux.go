@@ -13,7 +13,10 @@ import (
 
 	"golang.org/x/sys/unix"
 
+	"github.com/vishvananda/netlink"
+
 	"github.com/cnikit/cnikit/internal/kernel/netns"
+	"github.com/cnikit/cnikit/internal/kernel/nl"
 )
 
 // newMounts creates a mount namespace from this process's mounts, and lets fn change it. If the kernel allows, its
@@ -143,4 +146,23 @@ func mountPoints(dir string) ([]string, error) {
 		}
 	}
 	return points, nil
+}
+
+// addMacvlan creates only the pod's end of the pair, as a macvlan on the node's uplink.
+func addMacvlan(node, pod *Namespace, pair *netlink.Veth) error {
+	// It gets its name in the pod, because older kernels refuse one that the node has, such as eth0.
+	device := nl.Device{Kind: "macvlan", Name: pair.Name, MAC: pair.PeerHardwareAddr}
+	err := node.withConn(func(c *nl.Conn) error {
+		parent, err := c.Link(uplink)
+		if err != nil {
+			return err
+		}
+		device.Parent = parent.Attrs().Index
+		return c.AddDevice(device, pod.ns)
+	})
+	if err != nil {
+		return err
+	}
+
+	return pod.withConn(func(c *nl.Conn) error { return c.SetName(veth(device.Name, ""), pair.PeerName) })
 }
