@@ -35,7 +35,7 @@ spec:
           securityContext:
             readOnlyRootFilesystem: true
             allowPrivilegeEscalation: false
-            capabilities: {drop: [ALL]} # add DAC_OVERRIDE if root doesn't own the node's directories
+            capabilities: {drop: [ALL], add: [DAC_OVERRIDE]} # another user may own the node's directories
             seLinuxOptions: {type: spc_t} # with SELinux, other types may not write to them
           volumeMounts:
             - {name: conf, mountPath: /etc/cni/net.d}

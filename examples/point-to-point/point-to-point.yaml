@@ -33,8 +33,8 @@ spec:
           securityContext:
             readOnlyRootFilesystem: true
             allowPrivilegeEscalation: false
-            capabilities: {drop: [ALL]} # add DAC_OVERRIDE if root doesn't own the node's directory
-            seLinuxOptions: {type: spc_t} # with SELinux, other types may not write to it
+            capabilities: {drop: [ALL], add: [DAC_OVERRIDE]} # another user may own the node's directories
+            seLinuxOptions: {type: spc_t} # with SELinux, other types may not write to them
           volumeMounts:
             - {name: bin, mountPath: /opt/cni/bin}
             - {name: status, mountPath: /run}
