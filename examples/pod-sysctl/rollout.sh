@@ -3,7 +3,7 @@
 #
 #   sh rollout.sh deploy|uninstall <pod-sysctl.yaml
 #
-# The manifest has one DaemonSet, and may have ServiceAccounts, roles and bindings.
+# The manifest has one DaemonSet, and may have a Namespace, ServiceAccounts, roles and bindings.
 # A ready installer doesn't prove that ADD works, so deploy first updates one node and starts a pod there.
 # NODE chooses that node, and TEST_NAMESPACE the pod's namespace, which the plugin must not skip.
 # If the file test-pod.yaml exists, it patches that pod, for example with a label that the plugin selects.
@@ -32,10 +32,12 @@ split_manifest() {
 	objects=$(feed "$manifest" patch --local --type=merge -p '{}' -o 'jsonpath={.kind} {@}{"\n"}')
 	daemonset=$(printf '%s\n' "$objects" | sed -n 's/^DaemonSet //p')
 	rbac=$(printf '%s\n' "$objects" | sed -nE 's/^(ServiceAccount|(Cluster)?Role(Binding)?) //p')
+	namespaces=$(printf '%s\n' "$objects" | sed -n 's/^Namespace //p')
 
-	kinds=$(printf '%s\n' "$objects" | awk '$1 !~ /^(ServiceAccount|(Cluster)?Role(Binding)?)$/ { print $1 }')
-	[ "$kinds" = DaemonSet ] || fail "Besides ServiceAccounts, roles and bindings, the manifest has:" "${kinds:-nothing}" \
-		"It needs exactly one DaemonSet; move other objects to another file."
+	kinds=$(printf '%s\n' "$objects" | awk '$1 !~ /^(Namespace|ServiceAccount|(Cluster)?Role(Binding)?)$/ { print $1 }')
+	[ "$kinds" = DaemonSet ] ||
+		fail "Besides Namespaces, ServiceAccounts, roles and bindings, the manifest has:" "${kinds:-nothing}" \
+			"It needs exactly one DaemonSet; move other objects to another file."
 }
 
 # patched PATCH FORMAT prints the DaemonSet with a change.
@@ -109,12 +111,17 @@ check_rbac() {
 	fi
 }
 
-apply_rbac() {
-	previous_rbac=$(feed "$rbac" get --ignore-not-found -o json)
-	new_rbac=$(printf '%s\n' "$rbac" | while read -r object; do
+# missing TEXT prints the objects that the cluster lacks.
+missing() {
+	printf '%s\n' "$1" | while read -r object; do
 		present=$(feed "$object" get --ignore-not-found -o name) || exit
 		[ -n "$present" ] || printf '%s\n' "$object"
-	done)
+	done
+}
+
+apply_rbac() {
+	previous_rbac=$(feed "$rbac" get --ignore-not-found -o json)
+	new_rbac=$(missing "$rbac")
 
 	trap restore_rbac EXIT
 	feed "$rbac" apply
@@ -234,6 +241,7 @@ deploy() {
 	check_rbac
 
 	echo "Trying the release on $node."
+	feed "$namespaces" apply
 	apply_rbac
 	if [ -z "$previous" ]; then
 		apply '{}' "\"$node\""
@@ -250,23 +258,62 @@ deploy() {
 	await_all_nodes "The rollout continues. The logs of the pods that are not ready give the reason."
 }
 
-# clean_nodes turns the installers into uninstallers, all at once, so that an unreachable node holds up no other.
-clean_nodes() {
-	present=$(kube get daemonset "$name" --ignore-not-found -o name)
-	[ -n "$present" ] ||
-		fail "There is no DaemonSet $name. If you deleted it by hand, the plugin is still active: deploy, then uninstall."
-
+# uninstall_patch turns the installers into uninstallers, all at once, so that an unreachable node holds up no other.
+uninstall_patch() {
 	shared=$(flags '(conf-dir|bin-dir|status-file)(=|",")[^"]*|executable-only(=true)?' | sed 's/^/, /')
-	kube patch daemonset "$name" --type=json -p '[
+	printf '%s\n' '[
 		{"op": "add", "path": "/spec/template/spec/containers/0/args", "value": ["uninstall", "-wait"'"$shared"']},
 		{"op": "add", "path": "/spec/updateStrategy", "value": {"rollingUpdate": {"maxUnavailable": "100%"}}}]'
+}
+
+clean_nodes() {
+	kube patch daemonset "$name" --type=json -p "$(uninstall_patch)"
 	await_all_nodes "Some nodes may still have the plugin. The DaemonSet stays to clean them; uninstall again later."
 	kube delete daemonset "$name" --cascade=foreground --timeout="${timeout}s"
 }
 
+# restore_namespace brings back a deleted namespace for the uninstallers.
+restore_namespace() {
+	restored_namespace=
+	[ -n "$namespace" ] || return 0 # the manifest uses that of kubectl's context
+
+	phase=$(kubectl get namespace "$namespace" --ignore-not-found -o 'jsonpath={.status.phase}')
+	[ "$phase" != Terminating ] ||
+		fail "Namespace $namespace is terminating, perhaps waiting for a node that is off. Uninstall again once it is gone."
+	[ -z "$phase" ] || return 0
+
+	kubectl create namespace "$namespace" --save-config
+	feed "$namespaces" apply
+	restored_namespace=yes
+}
+
+# restore_daemonset brings back a deleted DaemonSet, with uninstallers. The label lets a later run correct its settings.
+restore_daemonset() {
+	deployed=$(kube get daemonsets --field-selector "metadata.name=$name" -l '!uninstall-only' -o name)
+	[ -z "$deployed" ] || return 0
+
+	echo "DaemonSet $name was deleted. Cleaning $(field ..hostPath.path) with the image $(field ..image)."
+	echo "If you deployed with another IMAGE, CONF_DIR or BIN_DIR, uninstall again with those."
+	labeled=$(patched '{"metadata": {"labels": {"uninstall-only": "true"}}}' json)
+	uninstallers=$(feed "$labeled" patch --local --type=json -p "$(uninstall_patch)" -o json)
+	feed "$uninstallers" apply
+}
+
+# uninstall also works after "kubectl delete", which misses the nodes that are off.
 uninstall() {
+	restore_namespace
+	deleted_rbac=$(missing "$rbac")
+	feed "$deleted_rbac" apply # a pod cannot be created without its ServiceAccount
+	restore_daemonset
+
 	clean_nodes
 	feed "$rbac" delete --ignore-not-found
+
+	if [ -n "$restored_namespace" ]; then
+		kubectl delete namespace "$namespace" --timeout="${timeout}s"
+	elif [ -n "$namespaces" ]; then
+		echo "The namespace stays, because it may hold other objects."
+	fi
 }
 
 echo "$timeout" | grep -qx '[1-9][0-9]*' || fail "TIMEOUT=$timeout: is not a number of seconds; use one such as 120"
