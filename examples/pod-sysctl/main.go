@@ -20,6 +20,7 @@ func plugin() cni.Plugin[config] {
 	}
 }
 
+// If you let add create links, routes or rules, also write a Del that removes them, even inside the pod.
 func add(_ context.Context, r *cni.Request[config]) (*cni.Result, error) {
 	result, err := r.RequirePrevResult()
 	if err != nil {

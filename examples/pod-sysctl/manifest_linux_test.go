@@ -6,6 +6,7 @@ import (
 	"os/exec"
 	"path/filepath"
 	"slices"
+	"strings"
 	"testing"
 	"time"
 
@@ -23,8 +24,11 @@ type podSpec struct {
 	Containers  []struct {
 		Args            []string
 		ReadinessProbe  struct{ Exec struct{ Command []string } }
-		SecurityContext struct{ SELinuxOptions struct{ Type string } }
-		VolumeMounts    []struct{ Name, MountPath string }
+		SecurityContext struct {
+			SELinuxOptions struct{ Type string }
+			Capabilities   struct{ Add []string }
+		}
+		VolumeMounts []struct{ Name, MountPath string }
 	}
 	Volumes []struct {
 		Name     string
@@ -32,18 +36,38 @@ type podSpec struct {
 	}
 }
 
-func readManifest(t *testing.T) podSpec {
+// An object is a document of the manifest.
+type object struct {
+	Kind     string
+	Metadata struct{ Name string }
+	Spec     struct{ Template struct{ Spec podSpec } }
+	Rules    []struct{ Resources, ResourceNames []string }
+}
+
+// readObjects returns the manifest's objects of some kinds.
+func readObjects(t *testing.T, kinds ...string) (objects []object) {
 	t.Helper()
 	text, err := os.ReadFile("pod-sysctl.yaml")
 	require.NoError(t, err)
 
-	var daemonSet struct {
-		Spec struct{ Template struct{ Spec podSpec } }
+	for document := range strings.SplitSeq(string(text), "\n---") {
+		var o object
+		require.NoError(t, yaml.Unmarshal([]byte(document), &o))
+		if slices.Contains(kinds, o.Kind) {
+			objects = append(objects, o)
+		}
 	}
-	require.NoError(t, yaml.Unmarshal(text, &daemonSet))
-	require.NotEmpty(t, daemonSet.Spec.Template.Spec.Containers, "put the DaemonSet first in the manifest")
-	return daemonSet.Spec.Template.Spec
+	return objects
 }
+
+func readDaemonSet(t *testing.T) object {
+	t.Helper()
+	found := readObjects(t, "DaemonSet")
+	require.Len(t, found, 1, "the manifest needs exactly one DaemonSet")
+	return found[0]
+}
+
+func readManifest(t *testing.T) podSpec { return readDaemonSet(t).Spec.Template.Spec }
 
 func TestManifestGivesTheInstallerWhatItNeeds(t *testing.T) {
 	pod := readManifest(t)
@@ -53,6 +77,8 @@ func TestManifestGivesTheInstallerWhatItNeeds(t *testing.T) {
 	require.Equal(t, []string{plugin().Type, "ready"}, pod.Containers[0].ReadinessProbe.Exec.Command)
 	require.Equal(t, "spc_t", pod.Containers[0].SecurityContext.SELinuxOptions.Type,
 		"with SELinux, other types may not write to the node's directories")
+	require.Contains(t, pod.Containers[0].SecurityContext.Capabilities.Add, "DAC_OVERRIDE",
+		"another user may own the node's directories, as with Kubespray")
 
 	onNode := map[string]string{}
 	for _, mount := range pod.Containers[0].VolumeMounts {
@@ -65,6 +91,50 @@ func TestManifestGivesTheInstallerWhatItNeeds(t *testing.T) {
 	require.Subset(t, onNode, map[string]string{
 		"/etc/cni/net.d": "/etc/cni/net.d", "/opt/cni/bin": "/opt/cni/bin", "/run": "",
 	}, "for other directories, set CONF_DIR and BIN_DIR in the Makefile")
+}
+
+// readsItsPod reports whether the plugin uses the Kubernetes API, and so needs credentials.
+func readsItsPod(t *testing.T) bool {
+	imports, err := exec.CommandContext(t.Context(), "go", "list", "-buildvcs=false", "-deps", ".").Output()
+	require.NoError(t, err)
+	return slices.Contains(strings.Fields(string(imports)), "github.com/cnikit/cnikit/cni/kubepod")
+}
+
+// The other tests would not notice missing credentials, because they give the plugin a fake Pod.
+func TestInstallerKeepsCredentialsIfThePluginNeedsThem(t *testing.T) {
+	flags, err := exec.CommandContext(t.Context(), cnitest.Build(t, "."), "install", "-h").CombinedOutput()
+	require.NoError(t, err, "%s", flags)
+	require.Equal(t, readsItsPod(t), strings.Contains(string(flags), "-token-lifetime"),
+		"a plugin that reads its Pod must call kubepod.Main instead of dropin.Main")
+}
+
+// permittedNames returns the objects of a resource that the manifest's roles cover, with "*" for all.
+func permittedNames(t *testing.T, resource string) (names []string) {
+	for _, role := range readObjects(t, "Role", "ClusterRole") {
+		for _, rule := range role.Rules {
+			if !slices.Contains(rule.Resources, resource) && !slices.Contains(rule.Resources, "*") {
+				continue
+			}
+			if len(rule.ResourceNames) == 0 {
+				return []string{"*"}
+			}
+			names = append(names, rule.ResourceNames...)
+		}
+	}
+	return names
+}
+
+func TestManifestGrantsOnlyWhatTheCredentialsNeed(t *testing.T) {
+	var accounts, daemonSets []string
+	if readsItsPod(t) {
+		accounts = []string{plugin().Type + "-reader"}
+		daemonSets = []string{readDaemonSet(t).Metadata.Name}
+	}
+
+	require.Equal(t, accounts, permittedNames(t, "serviceaccounts/token"),
+		"every node can get these accounts' tokens, so resourceNames must list exactly the plugin's")
+	require.Equal(t, daemonSets, permittedNames(t, "daemonsets"),
+		"the installer reads its DaemonSet to tell a deletion from a rollout, so resourceNames must list it")
 }
 
 // This runs the installer with the manifest's arguments in a temporary directory, without root.

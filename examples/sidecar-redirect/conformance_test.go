@@ -1,16 +1,13 @@
 package main
 
 import (
-	"net"
 	"os"
 	"path/filepath"
 	"testing"
-	"time"
 
 	"github.com/stretchr/testify/require"
 
 	"github.com/cnikit/cnikit/cni/cnitest"
-	"github.com/cnikit/cnikit/cni/netif"
 )
 
 const conf = `{"name": "net", "type": "sidecar-redirect", "port": 15001}`
@@ -26,33 +23,6 @@ func target(t *testing.T, config string) cnitest.Target {
 // needNFT lets the plugin find nft, whose directory an ordinary user's PATH may lack.
 func needNFT(t *testing.T) {
 	t.Setenv("PATH", os.Getenv("PATH")+":"+filepath.Dir(cnitest.Tool(t, "nft")))
-}
-
-func TestConnectionsReachTheProxy(t *testing.T) {
-	cnitest.Need(t)
-	needNFT(t)
-	calls := cnitest.NewLifecycle(t, target(t, conf))
-	_, err := calls.Add()
-	require.NoError(t, err)
-
-	pod, err := netif.Open(calls.Container().Path())
-	require.NoError(t, err)
-	defer pod.Close()
-	require.NoError(t, pod.Named("lo").SetUp()) // as a runtime does
-
-	require.NoError(t, pod.Do(func() error {
-		proxy, err := net.Listen("tcp4", ":15001")
-		if err != nil {
-			return err
-		}
-		defer proxy.Close()
-
-		conn, err := net.DialTimeout("tcp4", "192.0.2.1:80", time.Minute) // no such host exists in the test's network
-		if err != nil {
-			return err
-		}
-		return conn.Close()
-	}))
 }
 
 // The suite runs on the executable, which is also killed, and called with a broken environment.

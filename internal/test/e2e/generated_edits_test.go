@@ -14,8 +14,14 @@ import (
 
 const goTest = "go test ./..."
 
-// newAuthor works in a new project with the name "mine".
+// newAuthor works in a new project with the name "mine". The kind "mesh" is a plugin after docs/sdk/read-the-pod.md.
 func newAuthor(t *testing.T, kind string) *operator {
+	if kind == "mesh" {
+		author := newAuthor(t, "plugin")
+		author.shell(t, guideStep(t, "With the API"))
+		return author
+	}
+
 	dir := filepath.Join(t.TempDir(), "mine")
 	vars := map[string]string{"PROJECT": dir, "CGO_ENABLED": "0", "CNIKIT_SCALE": ""}
 	author := &operator{dir: root, tools: t.TempDir(), vars: vars}
@@ -63,7 +69,17 @@ func TestGeneratedTestsFindMistakes(t *testing.T) {
 			{"a typo in a sysctl", "mine.yaml", "keepalive", "keep_alive"},
 			{"no host network", "mine.yaml", "hostNetwork: true", ""},
 			{"another directory for plugins", "mine.yaml", "{path: /opt/cni/bin", "{path: /opt/cni"},
+			{"no capability", "mine.yaml", "[DAC_OVERRIDE]", "[]"},
 			{"a probe that always passes", "mine.yaml", "[mine, ready]", "[mine]"},
+		},
+		"mesh": {
+			{"any account's token", "mine.yaml", "resourceNames: [mine-reader], ", ""},
+			{"a renamed DaemonSet", "mine.yaml", "  name: mine\n", "  name: other\n"},
+			{"only IPv4 inbound", "main.go", "inbound meta", "inbound meta nfproto ipv4 meta"},
+			{"only IPv4 outbound", "main.go", "outbound oif", "outbound meta nfproto ipv4 oif"},
+			{"an exempt group", "main.go", "skuid", "skgid"},
+			{"more exempt users", "main.go", "skuid !=", "skuid <"},
+			{"a fixed user", "main.go", "Port, user)", "Port, 1337)"},
 		},
 		"main-plugin": {
 			{"no route to the pod", "main.go", "AddRoutes(routes...)", "AddRoutes(routes[:0]...)"},
@@ -98,6 +114,19 @@ func TestGeneratedTestsFindMistakes(t *testing.T) {
 			}
 		})
 	}
+}
+
+func TestGeneratedTestsFindTheWrongInstaller(t *testing.T) {
+	testenv.Soak(t, "generated")
+	author := newAuthor(t, "mesh")
+	author.edit(t, "mine.yaml", "- -config", "- -token-lifetime=2h\n            - -config")
+	author.shell(t, goTest)
+
+	author.edit(t, "main.go", "import (", `import ("github.com/cnikit/cnikit/cni/dropin"`)
+	author.edit(t, "main.go", "kubepod.Main", "dropin.Main")
+	out, err := author.execute(t, goTest)
+	require.Error(t, err)
+	require.Contains(t, out, "must call kubepod.Main")
 }
 
 func TestGeneratedImageHasNoStaleObject(t *testing.T) {
