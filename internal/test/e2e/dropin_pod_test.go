@@ -33,7 +33,8 @@ func guideStep(t *testing.T, section string) string {
 	return find(t, "(?s)## "+section+"\n.*?```sh\n(.*?)```", fileText(t, root, "docs/sdk/read-the-pod.md"))
 }
 
-func TestDropInReadsThePod(t *testing.T) {
+// startWithMesh starts a cluster that has the mesh's image.
+func startWithMesh(t *testing.T) meshAuthor {
 	testenv.Soak(t, "dropin")
 	requireMachine(t)
 	project := generateProject(t, "plugin", "mine")
@@ -47,7 +48,11 @@ func TestDropInReadsThePod(t *testing.T) {
 	a.vars["IMAGE"] = "localhost/mine:dev"
 	require.NoError(t, os.Symlink("/bin/true", filepath.Join(a.tools, "docker"))) // the nodes have the image
 	a.installed(t)
+	return a
+}
 
+func TestDropInReadsThePod(t *testing.T) {
+	a := startWithMesh(t)
 	for _, step := range []struct {
 		name string
 		run  func(*testing.T)
@@ -78,10 +83,14 @@ func podWithProxy(name, node string) *core.Pod {
 func (a meshAuthor) runWithProxy(t *testing.T, n *cluster.Node) *pod {
 	a.started++
 	name := fmt.Sprint("meshed", a.started)
+	a.createWithProxy(t, name, n)
+	return a.awaitPod(t, name)
+}
+
+func (a meshAuthor) createWithProxy(t *testing.T, name string, n *cluster.Node) {
 	_, err := a.core.Pods(user).Create(t.Context(), podWithProxy(name, n.Name()), metav1.CreateOptions{})
 	require.NoError(t, err)
 	t.Cleanup(func() { a.deletePods(t, name) })
-	return a.awaitPod(t, name)
 }
 
 // connectThroughProxy connects to a closed port of the pod, while only the proxy's port is open.
@@ -254,7 +263,10 @@ func (a meshAuthor) testAPIDown(t *testing.T) {
 
 func (a meshAuthor) testWithoutInstaller(t *testing.T) {
 	steady := a.runWithProxy(t, a.nodes[0])
-	a.shell(t, "kubectl -n kube-system delete --cascade=foreground daemonset mine")
+	const selectNodes = `kubectl -n kube-system patch daemonset mine -p 'spec: {template: {spec: {nodeSelector: %s}}}'`
+	a.shell(t, fmt.Sprintf(selectNodes, "{absent: label}"))
+	defer a.shell(t, fmt.Sprintf(selectNodes, "{absent: null}"))
+	a.shell(t, "kubectl -n kube-system wait pods -l app.kubernetes.io/name=mine --for=delete --timeout=3m")
 	time.Sleep(75 * time.Second) // the API server accepts the token of a deleted pod for up to a minute
 	a.requireSelection(t, a.nodes...)
 
