@@ -33,6 +33,31 @@ const (
 	pinRecordFile = "cnikit-record"
 )
 
+// resume configures the pinned maps if this code is already running with them. Cilium does not call a restarted
+// process until its next load.
+func (s *service) resume(ctx context.Context) (err error) {
+	defer recoverPanic(&err)
+	if s.server.PinDir == "" {
+		return nil
+	}
+
+	var record pinRecord
+	err = readRecord(filepath.Join(s.server.PinDir, pinRecordFile), &record)
+	if errors.Is(err, fs.ErrNotExist) {
+		return nil
+	}
+	if err != nil || record.Code != s.code {
+		return err
+	}
+
+	return s.withOwnMaps(func(own *ownMaps) error {
+		if !own.loaded { // some pins are missing
+			return nil
+		}
+		return s.configure(ctx, own.maps)
+	})
+}
+
 // readPins opens the maps of the previous process.
 func (s *service) readPins() (record pinRecord, old map[string]mapstate.Old, err error) {
 	old = map[string]mapstate.Old{}

@@ -44,7 +44,10 @@ type Request struct {
 
 	// Plain reports a host that has only Cilium's protocol. It takes one pre and one post hook for each entrypoint, does
 	// not send the flags of programs, and ignores Priority and Uniform. An answer with an observer, Proceed,
-	// AfterTermination or Requires fails.
+	// AfterTermination or Requires fails, as does a hook at a program that runs as a tail call.
+	//
+	// Cilium's BestEffort forgives only a failure of Prepare. So after hooks have failed to load on such a host, Serve
+	// fails Prepare for the same hooks: at first for five seconds, and after repeated failures for up to five minutes.
 	Plain bool
 }
 

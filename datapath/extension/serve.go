@@ -64,6 +64,8 @@ type Server struct {
 
 	// PinDir is a directory in bpffs that keeps the maps of slots for the next process. Without it, each process starts
 	// with new maps. The maps of a linked object are kept by the host, as long as the extension is registered.
+	//
+	// If the same Version and code have pinned the maps, Serve passes them to Configure at once, before any Prepare.
 	PinDir string
 
 	// Instrument replaces Object for extensions that load their programs themselves. The host calls it for
@@ -105,7 +107,8 @@ func newService(s Server) (svc *service, err error) {
 
 	svc = &service{
 		server: s, log: cmp.Or(s.Log, slog.New(slog.DiscardHandler)),
-		inbox: inbox{arrived: make(chan struct{}, 1), partial: map[Kind]Place{}},
+		inbox:    inbox{arrived: make(chan struct{}, 1), partial: map[Kind]Place{}},
+		failures: loadFailures{byKey: map[string]loadFailure{}},
 	}
 	if err := svc.readCode(); err != nil {
 		return nil, err
@@ -149,6 +152,10 @@ func (s *service) run(ctx context.Context) (err error) {
 			closeAll(s.configured)
 		}
 	}()
+
+	if err := s.resume(ctx); err != nil {
+		s.log.Warn("cannot use the maps in PinDir until the host calls", "error", err)
+	}
 
 	for ctx.Err() == nil {
 		l, socket, err := listen(s.server.Socket)

@@ -13,19 +13,19 @@ import (
 	"github.com/cilium/ebpf"
 	"google.golang.org/grpc/metadata"
 
-	"github.com/cnikit/cnikit/datapath"
 	"github.com/cnikit/cnikit/datapath/extension/internal/wire"
 )
 
 // service answers the calls of a host.
 type service struct {
-	server  Server
-	log     *slog.Logger
-	spec    *ebpf.CollectionSpec // empty with Server.Instrument
-	object  *object
-	changes changes
-	code    string // digest of version and programs
-	inbox   inbox
+	server   Server
+	log      *slog.Logger
+	spec     *ebpf.CollectionSpec // empty with Server.Instrument
+	object   *object
+	changes  changes
+	code     string // digest of version and programs
+	inbox    inbox
+	failures loadFailures
 
 	mu         sync.Mutex
 	own        *ownMaps              // nil until a host wants slots
@@ -58,7 +58,9 @@ func (s *service) Prepare(ctx context.Context, w *wire.PrepareRequest) (*wire.Pr
 
 // prepare gets the hooks from Server.Prepare and decides how their code reaches the host: as an object to link if both
 // sides can do that, and otherwise as programs for slots.
-func (s *service) prepare(ctx context.Context, w *wire.PrepareRequest) (*wire.PrepareResponse, error) {
+func (s *service) prepare(ctx context.Context, w *wire.PrepareRequest) (_ *wire.PrepareResponse, err error) {
+	defer recoverPanic(&err)
+
 	r := decodeRequest(w)
 	r.HostVersion = strings.Join(metadata.ValueFromIncomingContext(ctx, wire.VersionKey), ",")
 	answer, err := s.server.Prepare(ctx, r)
@@ -73,6 +75,10 @@ func (s *service) prepare(ctx context.Context, w *wire.PrepareRequest) (*wire.Pr
 	}
 
 	response, err := s.encode(answer, w.Features.GetChanges())
+	if err == nil && r.Plain {
+		err = s.checkPlainLoad(r, answer)
+	}
+
 	switch f := w.Features; {
 	case err != nil || s.server.Instrument != nil:
 	case f.GetObjects() && len(s.server.Object) > 0 && (f.Changes || !s.changes.any()):
@@ -93,26 +99,6 @@ func (s *service) prepare(ctx context.Context, w *wire.PrepareRequest) (*wire.Pr
 		})
 	}
 	return response, err
-}
-
-// checkPlain refuses an answer whose meaning would change on a host that ignores our additions to Cilium's protocol.
-func (a Answer) checkPlain() error {
-	const fix = "the host supports only Cilium's protocol: check Request.Plain"
-	if len(a.Requires) > 0 {
-		return errors.New("the answer has Requires, and " + fix)
-	}
-
-	for i, h := range a.Hooks {
-		if h.Kind == datapath.Observer || len(h.Proceed) > 0 || h.AfterTermination {
-			return fmt.Errorf("a hook at %q is an observer or has Proceed or AfterTermination, and %s", h.Entrypoint, fix)
-		}
-		if slices.ContainsFunc(a.Hooks[:i], func(other Hook) bool {
-			return other.Entrypoint == h.Entrypoint && other.Kind == h.Kind
-		}) {
-			return fmt.Errorf("%q has two %v hooks, and %s", h.Entrypoint, h.Kind, fix)
-		}
-	}
-	return nil
 }
 
 // encode turns an answer into a response, with the cookie that Instrument will need. reports says whether the host
@@ -156,8 +142,14 @@ func (s *service) Instrument(ctx context.Context, w *wire.InstrumentRequest) (*w
 	}
 
 	response, err := s.instrument(ctx, w, c)
-	if !c.Reports {
-		s.inbox.putCall(decodeContext(w.AttachmentContext), Attached, err)
+	if c.Reports {
+		return response, err
+	}
+
+	place := decodeContext(w.AttachmentContext)
+	abandoned := err != nil && isAbandoned(ctx, w)
+	if excused := s.failures.note(loadKey(place.Kind, c.Hooks), err, abandoned); !excused {
+		s.inbox.putCall(place, Attached, err)
 	}
 	return response, err
 }
@@ -166,7 +158,9 @@ func (s *service) Instrument(ctx context.Context, w *wire.InstrumentRequest) (*w
 // its maps.
 func (s *service) instrument(ctx context.Context,
 	w *wire.InstrumentRequest, c cookie,
-) (*wire.InstrumentResponse, error) {
+) (_ *wire.InstrumentResponse, err error) {
+	defer recoverPanic(&err)
+
 	if len(w.Hooks) == 0 {
 		return &wire.InstrumentResponse{}, s.takeLinkedMaps(ctx, w)
 	}
@@ -174,7 +168,7 @@ func (s *service) instrument(ctx context.Context,
 	l := &Loaded{Context: decodeContext(w.AttachmentContext), Config: w.Config, Pins: w.Pins, maps: w.Collection.GetMaps()}
 	defer l.close()
 
-	err := l.openSlots(w.Hooks, c.Hooks)
+	err = l.openSlots(w.Hooks, c.Hooks)
 	switch {
 	case err != nil:
 	case s.server.Instrument != nil:

@@ -122,3 +122,19 @@ func ownPlan(t *testing.T, v release, names ...string) *datapath.Plan {
 	}
 	return must(datapath.NewPlan(pod("").Spec, hooks, datapath.Options{}))(t)
 }
+
+// Cilium does not call a restarted process, so no host runs here.
+func TestGuestRestartResumesWithThePinnedMaps(t *testing.T) {
+	testenv.InGuest(t)
+	r, first := counting(t)
+	require.NoError(t, r.outcome(first))
+	counted := first.flow(t, 0)
+	r.stop()
+	first.stop()
+
+	other := r.run("meter", release{Variant: more})
+	require.Nil(t, other.flows(), "the verifier has not accepted this version")
+	other.stop()
+
+	require.Equal(t, counted, r.run("meter", release{}).flow(t, 0))
+}

@@ -114,7 +114,12 @@ func TestTheirClientSendsContexts(t *testing.T) {
 		})
 	})
 	for want, text := range contexts() {
-		request := &api.PrepareCollectionRequest{AttachmentContext: &api.AttachmentContext{}}
+		request := &api.PrepareCollectionRequest{
+			AttachmentContext: &api.AttachmentContext{},
+			Collection: &api.PrepareCollectionRequest_CollectionSpec{
+				Programs: map[string]*api.PrepareCollectionRequest_CollectionSpec_ProgramSpec{"e": {}},
+			},
+		}
 		require.NoError(t, protojson.Unmarshal([]byte(text), request.AttachmentContext))
 		response := must(client.PrepareCollection(metadata.AppendToOutgoingContext(t.Context(), "cilium_version", "1.20.2"),
 			request))(t)

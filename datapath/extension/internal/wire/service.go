@@ -4,6 +4,8 @@ import (
 	"context"
 	"fmt"
 	"path"
+	"slices"
+	"strings"
 
 	"google.golang.org/grpc"
 	"google.golang.org/protobuf/encoding/protowire"
@@ -105,4 +107,11 @@ func countFields(data []byte, message protoreflect.MessageDescriptor) (n int) {
 		data = data[size:]
 	}
 	return n
+}
+
+// IsTailCalled reports whether Cilium keeps a program in a PROG_ARRAY, where it cannot be hooked. The policy programs
+// have the section of an entrypoint.
+func IsTailCalled(program, section string) bool {
+	isPolicy := slices.Contains([]string{"cil_lxc_policy", "cil_lxc_policy_egress", "cil_host_policy"}, program)
+	return isPolicy || strings.HasSuffix(section, "/tail")
 }
