@@ -57,7 +57,7 @@ const (
 // Extension is a scripted extension. The zero value counts before every program. Do not change the fields after Serve.
 type Extension struct {
 	// Hooks is the answer for each collection that has their entrypoints. A hook without an Entrypoint applies to all
-	// programs. The extension sets Program.
+	// programs that the host can hook. The extension sets Program.
 	Hooks []extension.Hook
 
 	Deny     bool // the hooks deny; by default they proceed
@@ -119,9 +119,10 @@ func (e *Extension) prepare(_ context.Context, r *extension.Request) (extension.
 
 	answer := extension.Answer{Uniform: e.Uniform, Requires: e.Requires, Constants: map[string]any{"deny": e.Deny}}
 	for _, name := range slices.Sorted(maps.Keys(r.Programs)) {
+		hookable := !r.Plain || !wire.IsTailCalled(name, r.Programs[name].SectionName)
 		for _, h := range hooks {
 			prefix := prefixes[r.Programs[name].Type]
-			applies := h.Entrypoint == "" || h.Entrypoint == name
+			applies := h.Entrypoint == name || (h.Entrypoint == "" && hookable)
 			if prefix == "" || !applies {
 				continue
 			}

@@ -47,6 +47,10 @@ type Subject struct {
 
 // Run runs each case with a host that links objects, one that has slots, and one that has only Cilium's protocol.
 // In each case the extension must have hooks, and all attachments must become ready.
+//
+// Two more cases play Cilium's agent, unless SkipPlain is set. It lists programs that it cannot hook, lacks cnikit's
+// entrypoints, and fails a load. Hooks that it would refuse fail the test if the attachment is from [Datapath], and are
+// otherwise logged.
 func Run(t *testing.T, s Subject) {
 	if s.Attachments == nil {
 		s.Attachments = defaultAttachments()
@@ -74,6 +78,10 @@ func Run(t *testing.T, s Subject) {
 				})
 			}
 		})
+	}
+
+	if !s.SkipPlain {
+		t.Run("cilium", func(t *testing.T) { runCilium(t, s) })
 	}
 }
 
@@ -123,6 +131,8 @@ func checkSurvived(err error) error {
 	return nil
 }
 
+var errFalseSuccess = errors.New("the extension reported success for slots that it cannot fill")
+
 // corruptSlots returns a step that sends a request that cannot succeed, and fails the load. The host then retries.
 func corruptSlots(change func(*wire.Slot)) func(context.Context, *relay, *wire.InstrumentRequest) error {
 	return func(ctx context.Context, r *relay, request *wire.InstrumentRequest) error {
@@ -135,7 +145,7 @@ func corruptSlots(change func(*wire.Slot)) func(context.Context, *relay, *wire.I
 
 		err := r.call(ctx, wire.Instrument, request, &wire.InstrumentResponse{})
 		if err == nil && len(request.Hooks) > 0 {
-			return errors.New("the extension reported success for slots that it cannot fill")
+			return errFalseSuccess
 		}
 		return cmp.Or(checkSurvived(err), errScripted)
 	}
@@ -145,11 +155,7 @@ func corruptSlots(change func(*wire.Slot)) func(context.Context, *relay, *wire.I
 // expects all attachments to load in the end.
 func runScript(t *testing.T, s Subject, mode string, c script) error {
 	root := BPFFS(t)
-	dir, err := os.MkdirTemp("", "cnikit") // the name of a test is too long for a socket
-	if err != nil {
-		return err
-	}
-	t.Cleanup(func() { _ = os.RemoveAll(dir) })
+	dir := socketDir(t)
 
 	r := &relay{script: c, plain: mode == "plain", socket: filepath.Join(dir, extension.SocketName)}
 	registered := extension.Extension{
@@ -174,10 +180,21 @@ func runScript(t *testing.T, s Subject, mode string, c script) error {
 		Start(t, registered.Socket, r.serve)
 	}
 
-	if err = errors.Join(attachAll(t.Context(), h, s.Attachments), r.finding()); err == nil && s.Check != nil {
+	err := errors.Join(attachAll(t.Context(), h, s.Attachments), r.finding())
+	if err == nil && s.Check != nil {
 		s.Check(t, h)
 	}
 	return err
+}
+
+// socketDir replaces t.TempDir, because the name of a test is too long for a socket.
+func socketDir(t *testing.T) string {
+	dir, err := os.MkdirTemp("", "cnikit")
+	if err != nil {
+		t.Fatal(err)
+	}
+	t.Cleanup(func() { _ = os.RemoveAll(dir) })
+	return dir
 }
 
 // leaveSocket creates the file that a killed process leaves, unless it exists.
@@ -233,14 +250,16 @@ type relay struct {
 	found  atomic.Pointer[error] // the subject's failure in that step
 }
 
-func (r *relay) serve(ctx context.Context, socket string) error {
+func (r *relay) serve(ctx context.Context, socket string) error { return serve(ctx, socket, r) }
+
+func serve(ctx context.Context, socket string, service wire.Server) error {
 	l, err := net.Listen("unix", socket+"-next") // the file exists before it accepts connections
 	if err != nil {
 		return err
 	}
 
 	server := grpc.NewServer(grpc.WaitForHandlers(true))
-	wire.Register(server, r)
+	wire.Register(server, service)
 	defer context.AfterFunc(ctx, server.Stop)()
 
 	if err := os.Rename(socket+"-next", socket); err != nil {

@@ -92,6 +92,50 @@ func TestKitKnowsTheEntrypointsOfBothHosts(t *testing.T) {
 		"[from_pod to_pod]")
 }
 
+// hooking serves an extension that hooks the programs that choose returns.
+func hooking(choose func(*extension.Request) []string) func(context.Context, string) error {
+	prepare := func(_ context.Context, r *extension.Request) (answer extension.Answer, _ error) {
+		for _, name := range choose(r) {
+			answer.Hooks = append(answer.Hooks, extension.Hook{Entrypoint: name, Kind: datapath.Pre, Program: "tc_pre"})
+		}
+		return answer, nil
+	}
+	return func(ctx context.Context, socket string) error {
+		return extension.Serve(ctx, extension.Server{Socket: socket, Object: []byte(object), Prepare: prepare})
+	}
+}
+
+func TestKitFindsHooksThatCiliumRefuses(t *testing.T) {
+	onlyCilium := []extension.Attachment{Datapath(extension.Pod), Datapath(extension.Device)}
+	sound := Subject{Serve: new(Extension).Serve, Attachments: onlyCilium}
+	require.NoError(t, runCiliumScript(t, sound, cilium.checkEntrypoints))
+
+	for finding, serve := range map[string]func(context.Context, string) error{
+		"tail call":            hooking(func(r *extension.Request) []string { return slices.Sorted(maps.Keys(r.Programs)) }),
+		"no entrypoint":        hooking(func(*extension.Request) []string { return []string{"from_pod"} }),
+		"even with BestEffort": (&Extension{Fault: InvalidHooks}).Serve,
+	} {
+		s := Subject{Serve: serve, Attachments: onlyCilium}
+		require.ErrorContains(t, runCiliumScript(t, s, cilium.checkEntrypoints), finding)
+
+		s.Attachments = defaultAttachments()
+		require.NoError(t, runCiliumScript(t, s, cilium.checkEntrypoints), "the extension may be meant for cnikit")
+	}
+}
+
+func TestKitFindsAHiddenRefusal(t *testing.T) {
+	var asked atomic.Bool
+	givesUp := hooking(func(*extension.Request) []string {
+		if asked.Swap(true) {
+			return nil
+		}
+		return []string{"cil_from_container"}
+	})
+
+	s := Subject{Serve: givesUp, Attachments: []extension.Attachment{Datapath(extension.Pod)}}
+	require.ErrorContains(t, runCiliumScript(t, s, cilium.checkRefusedHook), "hides a failed load")
+}
+
 func TestStrip(t *testing.T) {
 	r := &wire.InstrumentRequest{
 		Collection: &wire.Collection{Maps: map[string]*wire.Object{"m": {Id: 1, PinPath: "added"}}},
