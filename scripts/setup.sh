@@ -53,6 +53,7 @@ for tier; do
 		# programs for the pods of Kubernetes' own suite
 		needed+=(busybox:busybox-static conntrack:conntrack curl:curl dig:bind9-dnsutils nc.openbsd:netcat-openbsd
 			socat:socat wget:wget)
+		needed+=(clang:clang llvm-strip:llvm /usr/include/bpf/bpf_helpers.h:libbpf-dev) # to edit a generated extension
 		modules+=(internal/test/cilium/go.mod internal/tools/{charts,release}/go.mod internal/test/e2e/go.mod internal/test/e2e/*/go.mod)
 		helm=yes
 		;;
@@ -83,7 +84,8 @@ esac
 missing=()
 PATH=$PATH:/usr/sbin:/sbin
 for pair in "${needed[@]}"; do
-	command -v "${pair%%:*}" >/dev/null || missing+=("${pair#*:}")
+	what=${pair%%:*} # a program, or the path of a file
+	command -v "$what" >/dev/null || [[ $what = /* && -e $what ]] || missing+=("${pair#*:}")
 done
 [ -z "$cgo" ] || links_c || missing+=(gcc libc6-dev)
 # Modules are fetched over TLS.

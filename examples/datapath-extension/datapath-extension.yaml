@@ -23,6 +23,7 @@ spec:
       labels: {app.kubernetes.io/name: datapath-extension}
     spec:
       automountServiceAccountToken: false
+      priorityClassName: system-node-critical
       nodeSelector: {kubernetes.io/os: linux}
       tolerations: [{operator: Exists}]
       containers:

@@ -22,11 +22,14 @@ type filter struct {
 	count, drop []uint16
 	dryRun      bool
 	maxPods     uint
+	egress      bool // hook what pods send, instead of what they receive
+	statusFile  string
 
 	mu      sync.Mutex
-	objects *state            // nil until the host has accepted the code
-	report  *extension.Report // the host's latest report; nil before the first
-	links   []uint32          // the ifindexes that were in the Pods map at that report
+	objects *state               // nil until the host has accepted the code
+	report  *extension.Report    // the host's latest report; nil before the first
+	links   []uint32             // the ifindexes that were in the Pods map at that report
+	newPods map[uint32]portsName // by ifindex; Cilium's pods that are not yet in the Names map
 }
 
 // state holds the loaded maps and variables, in the types that bpf2go generates.
@@ -43,9 +46,12 @@ func (f *filter) serve(ctx context.Context, s extension.Server) (err error) {
 	if err := f.adjustSpec(s.Spec); err != nil {
 		return err
 	}
+	if err := f.writeStatus(nil); err != nil {
+		return err
+	}
 
 	s.Object = _PortsBytes // the file behind Spec, for a host that links the hooks itself
-	s.Prepare = prepare
+	s.Prepare = f.prepare
 	s.ConfigureCollection = f.configure
 	s.OnReport = f.handleReport
 	return extension.Serve(ctx, s)
@@ -66,10 +72,27 @@ func (f *filter) adjustSpec(spec *ebpf.CollectionSpec) error {
 	return specs.DryRun.Set(f.dryRun)
 }
 
-// prepare asks for a hook on the packets to each pod. cnikit and Cilium name that entrypoint differently.
-func prepare(_ context.Context, r *extension.Request) (extension.Answer, error) {
+func (f *filter) setDirection(direction string) error {
+	if direction != "ingress" && direction != "egress" {
+		return errors.New("use ingress or egress")
+	}
+	f.egress = direction == "egress"
+	return nil
+}
+
+// prepare asks for a hook on each pod's link. cnikit and Cilium name the entrypoints differently.
+func (f *filter) prepare(_ context.Context, r *extension.Request) (extension.Answer, error) {
+	if r.Plain {
+		f.notePod(r.Context)
+	}
+
+	entrypoints := []string{"to_pod", "cil_to_container"}
+	if f.egress {
+		entrypoints = []string{"from_pod", "cil_from_container"}
+	}
+
 	answer := extension.Answer{Uniform: true} // all pods get the same hooks, so the host asks only once
-	for _, name := range []string{"to_pod", "cil_to_container"} {
+	for _, name := range entrypoints {
 		if r.Context.Kind == extension.Pod && r.Programs[name] != nil {
 			answer.Hooks = append(answer.Hooks, extension.Hook{Entrypoint: name, Kind: datapath.Pre, Program: "filter"})
 		}
@@ -131,11 +154,25 @@ func keys[K cmp.Ordered](m *ebpf.Map) (all []K, err error) {
 
 // handleReport stores the host's report, and deletes the counters of pods that are gone.
 func (f *filter) handleReport(_ context.Context, r extension.Report) {
+	if err := f.writeStatus(r.Err()); err != nil {
+		slog.Warn("cannot update the readiness probe", "error", err)
+	}
+
+	f.mu.Lock()
+	f.report = &r
+	f.mu.Unlock()
+
+	if r.Partial { // Cilium does not list its pods
+		f.syncPods()
+	} else {
+		f.deleteUnlistedPods(r)
+	}
+}
+
+func (f *filter) deleteUnlistedPods(r extension.Report) {
 	f.mu.Lock()
 	defer f.mu.Unlock()
-
-	f.report = &r
-	if f.objects == nil || r.Partial { // Cilium does not list its pods
+	if f.objects == nil {
 		return
 	}
 
@@ -212,6 +249,9 @@ func (f *filter) nameOf(link uint32) string {
 	report := cmp.Or(f.report, &extension.Report{})
 	if p := findPlace(report.Places, link); p != nil && p.Context.PodName != "" {
 		return "pod " + p.Context.PodNamespace + "/" + p.Context.PodName
+	}
+	if name := f.storedName(link); name != "" {
+		return "pod " + name
 	}
 	return fmt.Sprint("link ", link)
 }

@@ -3,11 +3,13 @@ package main
 import (
 	"context"
 	"errors"
+	"maps"
 	"net/netip"
 	"slices"
 	"testing"
 
 	"github.com/cilium/ebpf"
+	"github.com/cilium/ebpf/btf"
 	"github.com/stretchr/testify/require"
 
 	"github.com/cnikit/cnikit/cni/cnitest"
@@ -60,11 +62,18 @@ func load(t *testing.T, f *filter) *ebpf.Program {
 	require.NoError(t, err)
 	require.NoError(t, f.adjustSpec(spec))
 
+	maps.DeleteFunc(spec.Programs, takesVerdict)
 	c := datapathtest.Load(t, spec)
 	require.NoError(t, setPorts(c.Maps["packets"], []uint16{69, 80}))
 	require.NoError(t, setPorts(c.Maps["dropped"], []uint16{80}))
 	require.NoError(t, f.configure(t.Context(), c))
 	return c.Programs["filter"]
+}
+
+// takesVerdict reports whether a program is a post hook or an observer. Only a host can load those, so test them in
+// TestExtension.
+func takesVerdict(_ string, program *ebpf.ProgramSpec) bool {
+	return len(btf.FuncMetadata(&program.Instructions[0]).Type.(*btf.FuncProto).Params) > 1
 }
 
 func TestHook(t *testing.T) {

@@ -1,11 +1,11 @@
-// Command datapath-extension counts and drops the packets for pods by their destination port. It extends cnikit's
+// Command datapath-extension counts and drops pods' packets by their destination port. It extends cnikit's
 // agent or Cilium 1.20, and prints the counts of each pod and port when they change.
 //
 //	datapath-extension -socket /run/cnikit/extensions/ports/plugin.sock -count 53 -drop 69 -http 127.0.0.1:8080
 //
 // To change the ports or the code, start a new process: it takes over the socket, and the old one idles. /readyz fails
 // until the host runs the new hooks, so a readiness probe stops the rollout of a version that the host refuses. The
-// hooks keep running without a process.
+// hooks keep running without a process. On Cilium, set -direction=egress, and use -status-file for the probe.
 //
 // The hook is bpf/ports.c. The files ports_* are generated from it, so a build does not need clang. After a change,
 // run "go generate" with clang and llvm-strip; the tests fail until you do.
@@ -28,10 +28,14 @@ import (
 	"github.com/cnikit/cnikit/datapath/extension"
 )
 
-//go:generate go run github.com/cilium/ebpf/cmd/bpf2go ports bpf/ports.c -- -Wall -Werror
-//go:generate sh -c "(echo package main; echo; sha256sum bpf/*.[ch] | sed 's|^|// generated from |') >ports_sums.go"
+//go:generate sh generate.sh
 
 func main() {
+	if len(os.Args) == 3 && os.Args[1] == "ready" {
+		exitOn(checkStatus(os.Args[2]))
+		return
+	}
+
 	f := &filter{}
 	s := extension.Server{Log: slog.Default()}
 
@@ -41,8 +45,10 @@ func main() {
 		"`directory` in bpffs that keeps the counts if the host does not link the object")
 	flag.Func("count", "count the packets for this `port`; may be repeated", addTo(&f.count))
 	flag.Func("drop", "count and drop the packets for this `port`; may be repeated", addTo(&f.drop))
+	flag.Func("direction", "the `direction` to hook: ingress to pods (default), or egress from pods", f.setDirection)
 	flag.BoolVar(&f.dryRun, "dry-run", false, "count the packets of -drop as dropped, but let them pass")
 	flag.UintVar(&f.maxPods, "pods", 1024, "maximum `number` of pods to track")
+	flag.StringVar(&f.statusFile, "status-file", "", "`file` for the probe \"ready FILE\", which fails after a refusal")
 	address := flag.String("http", "", "`address` on which to serve /readyz (default: none)")
 	flag.Parse()
 	if flag.NArg() > 0 {
@@ -50,7 +56,11 @@ func main() {
 		os.Exit(2)
 	}
 
-	if err := run(f, s, *address); err != nil {
+	exitOn(run(f, s, *address))
+}
+
+func exitOn(err error) {
+	if err != nil {
 		fmt.Fprintln(os.Stderr, "datapath-extension:", err)
 		os.Exit(1)
 	}
@@ -95,12 +105,15 @@ func addTo(ports *[]uint16) func(string) error {
 	}
 }
 
+// printChanges prints the counts whenever they change, as when a deleted pod is pruned.
 func printChanges(ctx context.Context, f *filter) {
-	last := ""
+	last, prune := "", time.Tick(10*time.Second)
 	for {
 		select {
 		case <-ctx.Done():
 			return
+		case <-prune:
+			f.syncPods()
 		case <-time.After(250 * time.Millisecond):
 		}
 

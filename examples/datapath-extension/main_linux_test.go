@@ -99,9 +99,9 @@ func TestRollout(t *testing.T) {
 	first.await(t, http.StatusOK, "port 5000: 4 packets")
 
 	// The next version takes over the counts.
-	second := start(t, socket, "-drop=60000", "-dry-run")
+	second := start(t, socket, "-drop=60000", "-dry-run", "-direction=egress")
 	second.await(t, http.StatusOK, "")
-	send(t, programsOf(t, h, pod)["to_pod"], next, packetsTo(60000)...)
+	send(t, programsOf(t, h, pod)["from_pod"], next, packetsTo(60000)...)
 	second.await(t, http.StatusOK, "port 60000: 8 packets")
 
 	// A new pod gets the hook even while no process runs.
@@ -111,7 +111,8 @@ func TestRollout(t *testing.T) {
 	require.NoError(t, h.Attach(t.Context(), pod))
 }
 
-func TestInvalidPorts(t *testing.T) {
+func TestInvalidFlags(t *testing.T) {
+	assert.Error(t, newFilter().setDirection("out"))
 	for _, text := range []string{"dns", "-1", "65536"} {
 		assert.Error(t, addTo(new([]uint16))(text), text)
 	}

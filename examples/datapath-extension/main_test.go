@@ -61,10 +61,15 @@ type registration struct {
 	} `json:"spec"`
 }
 
-// readManifest refuses unknown fields, as kubectl does.
 func readManifest(t *testing.T) (r registration, set appsv1.DaemonSet) {
 	wanted := map[string]any{"cnikit.io/v1alpha1 DatapathExtension": &r, "apps/v1 DaemonSet": &set}
-	for document := range strings.SplitSeq(read(t, "datapath-extension.yaml"), "\n---\n") {
+	readObjects(t, "datapath-extension.yaml", wanted)
+	return r, set
+}
+
+// readObjects refuses unknown fields, as kubectl does.
+func readObjects(t *testing.T, file string, wanted map[string]any) {
+	for document := range strings.SplitSeq(read(t, file), "\n---\n") {
 		var fields map[string]any
 		require.NoError(t, yaml.UnmarshalStrict([]byte(document), &fields))
 
@@ -74,7 +79,6 @@ func readManifest(t *testing.T) (r registration, set appsv1.DaemonSet) {
 		}
 	}
 	require.Empty(t, wanted, "the manifest lacks these objects")
-	return r, set
 }
 
 func TestManifestRunsOnEachNode(t *testing.T) {
@@ -83,6 +87,7 @@ func TestManifestRunsOnEachNode(t *testing.T) {
 	assert.Subset(t, set.Spec.Template.Labels, set.Spec.Selector.MatchLabels)
 	assert.Equal(t, map[string]string{"kubernetes.io/os": "linux"}, pod.NodeSelector)
 	assert.Contains(t, pod.Tolerations, corev1.Toleration{Operator: corev1.TolerationOpExists})
+	assert.Equal(t, "system-node-critical", pod.PriorityClassName, "a full node must still run the extension")
 
 	update := set.Spec.UpdateStrategy.RollingUpdate
 	require.NotNil(t, update)

@@ -10,7 +10,6 @@ import (
 	"os"
 	"os/exec"
 	"path/filepath"
-	"regexp"
 	"slices"
 	"strings"
 	"testing"
@@ -87,10 +86,8 @@ func TestGeneratedFilesAreCurrent(t *testing.T) {
 	version, err := exec.Command(cnitest.Tool(t, "clang"), "--version").Output()
 	require.NoError(t, err)
 	cnitest.Tool(t, "llvm-strip")
-	source, err := os.ReadFile("main.go")
-	require.NoError(t, err)
-	dir, args := t.TempDir(), strings.Fields(string(regexp.MustCompile(`//go:generate go (.*)`).FindSubmatch(source)[1]))
-	generate := exec.Command(cnitest.Tool(t, "go"), slices.Insert(args, 2, "-output-dir", dir, "-go-package", "main")...)
+	dir := t.TempDir()
+	generate := exec.Command("sh", "generate.sh", dir)
 	generate.Env = append(os.Environ(), "CGO_ENABLED=0")
 	out, err := generate.CombinedOutput()
 	require.NoError(t, err, "%s", out)

@@ -13,6 +13,11 @@ import (
 	"github.com/cilium/ebpf"
 )
 
+type portsName struct {
+	_    structs.HostLayout
+	Text [128]uint8
+}
+
 type portsPod struct {
 	_       structs.HostLayout
 	Packets uint64
@@ -24,6 +29,7 @@ type portsPod struct {
 // Used for safe lookups in a Collection or CollectionSpec.
 const (
 	portsMapDropped   = "dropped"
+	portsMapNames     = "names"
 	portsMapPackets   = "packets"
 	portsMapPods      = "pods"
 	portsProgFilter   = "filter"
@@ -81,6 +87,7 @@ type portsProgramSpecs struct {
 // It can be passed ebpf.CollectionSpec.Assign.
 type portsMapSpecs struct {
 	Dropped *ebpf.MapSpec `ebpf:"dropped"`
+	Names   *ebpf.MapSpec `ebpf:"names"`
 	Packets *ebpf.MapSpec `ebpf:"packets"`
 	Pods    *ebpf.MapSpec `ebpf:"pods"`
 }
@@ -114,6 +121,7 @@ func (o *portsObjects) Close() error {
 // It can be passed to loadPortsObjects or ebpf.CollectionSpec.LoadAndAssign.
 type portsMaps struct {
 	Dropped *ebpf.Map `ebpf:"dropped"`
+	Names   *ebpf.Map `ebpf:"names"`
 	Packets *ebpf.Map `ebpf:"packets"`
 	Pods    *ebpf.Map `ebpf:"pods"`
 }
@@ -121,6 +129,7 @@ type portsMaps struct {
 func (m *portsMaps) Close() error {
 	return _PortsClose(
 		m.Dropped,
+		m.Names,
 		m.Packets,
 		m.Pods,
 	)

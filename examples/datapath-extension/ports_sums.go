@@ -1,4 +1,4 @@
 package main
 
-// generated from 22277c0158aa0a5125c9b84381403e75698aab82ff5d9b7b848ae7aa0872c329  bpf/bpf.h
-// generated from a39dfdc881e23770790fd8b11632d49bb06c74ffb05e8a1fc6bdf568c27d9a7b  bpf/ports.c
+// generated from bdd9b962c0300ea6ebbe0ad348a47014c25b395ed0f9a9185c353828a445a87a  bpf/bpf.h
+// generated from 1c72065a7647e4b9d28847cbe5cbfc859489e839032bd69743c963d4cf972de7  bpf/ports.c

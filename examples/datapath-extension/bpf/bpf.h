@@ -1,5 +1,6 @@
-// The parts of <linux/bpf.h> and <bpf/bpf_helpers.h> that ports.c uses. With this file, the object does not depend on
-// the headers of the machine. Your program can include the two originals instead.
+// The parts of <linux/bpf.h>, <linux/pkt_cls.h> and <bpf/bpf_helpers.h> that ports.c uses. With this file, the object
+// does not depend on the headers of the machine. Your program can include the three originals instead; on Debian, they
+// are in linux-libc-dev and libbpf-dev.
 
 typedef unsigned char __u8;
 typedef unsigned short __u16;

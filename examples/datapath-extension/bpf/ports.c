@@ -34,6 +34,18 @@ struct {
 	__type(value, struct pod);
 } pods SEC(".maps");
 
+struct name {
+	__u8 text[128]; // "namespace/name", cut off or padded with zeros
+};
+
+// Only the process uses this map. Cilium names a pod just once, so the name must outlast a restart.
+struct {
+	__uint(type, BPF_MAP_TYPE_HASH);
+	__uint(max_entries, 1024);
+	__type(key, __u32);
+	__type(value, struct name);
+} names SEC(".maps");
+
 __u64 untracked; // packets for pods that did not fit into the map
 
 volatile const __u8 dry_run; // the process may change it
@@ -81,4 +93,5 @@ SEC("tc") int filter(struct __sk_buff *skb) {
 	return drop && !dry_run ? TC_ACT_SHOT : TC_ACT_UNSPEC;
 }
 
+// The kernel allows bpf_printk and some other helpers only with a GPL-compatible license, such as "Dual BSD/GPL".
 char _license[] SEC("license") = "Apache-2.0";

@@ -33,5 +33,14 @@ func TestTheirLoader(t *testing.T) {
 	out, err = exec.CommandContext(t.Context(), dir+"/tests", "-test.v", "-test.run=^TestPlans$").CombinedOutput()
 	t.Logf("%s", out)
 	require.NoError(t, err)
-	guest.Test(t, "^TestLoader$", guest.Options{Kernel: "6.12", Program: dir + "/tests", Memory: 1024})
+
+	files := map[string][]byte{}
+	t.Run("build the example", func(t *testing.T) {
+		t.Chdir("../../..") // it has the requirements of the SDK
+		const example = "./examples/datapath-extension"
+		released := testenv.Released(t, "7395ffa00e", `go build -buildvcs=false -ldflags=-w -o "$BIN" `+example)
+		files["/released"] = must(os.ReadFile(filepath.Join(released, "datapath-extension")))(t)
+		files["/example"] = must(os.ReadFile(testenv.Build(t, example)))(t)
+	})
+	guest.Test(t, "^TestLoader", guest.Options{Kernel: "6.12", Program: dir + "/tests", Files: files, Memory: 1024})
 }

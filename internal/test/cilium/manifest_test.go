@@ -55,9 +55,8 @@ func TestManifestSuitsCilium(t *testing.T) {
 			assert.Equal(t, want, at[string](t, mounts[i], "mountPath"))
 		}
 	})
-	t.Run("Helm values that the reader must turn on", func(t *testing.T) {
+	t.Run("the Helm value that the reader must turn on", func(t *testing.T) {
 		assert.False(t, at[bool](t, values, "datapathPlugins.enabled"))
-		assert.False(t, at[bool](t, values, "endpointRoutes.enabled"))
 	})
 }
 

@@ -139,6 +139,22 @@ func TestGeneratedImageHasNoStaleObject(t *testing.T) {
 	require.NoFileExists(t, filepath.Join(author.dir, "bin/mine"))
 }
 
+func TestGeneratedExtensionAcceptsAPostHook(t *testing.T) {
+	testenv.Soak(t, "generated")
+	testenv.Root(t)
+	author := newAuthor(t, "extension")
+	author.edit(t, "bpf/ports.c", "char _license",
+		`SEC("tc") int after(struct __sk_buff *skb, int verdict) { return verdict == 7 ? TYPO : -1; } char _license`)
+	author.shell(t, "if go generate; then exit 1; fi; go vet .") // the objects survive a compile error
+
+	author.edit(t, "bpf/ports.c", "TYPO", "TC_ACT_SHOT")
+	author.edit(t, "bpf/ports.c", `#include "bpf.h"`,
+		"#include <linux/bpf.h>\n#include <linux/pkt_cls.h>\n#include <bpf/bpf_helpers.h>")
+	author.edit(t, "filter.go", `Program: "filter"}`,
+		`Program: "filter"}, extension.Hook{Entrypoint: name, Kind: datapath.Post, Program: "after"}`)
+	author.shell(t, "go generate; "+goTest)
+}
+
 // The project's tests cover host ports, policies and uninstall, and must pass after each step that a guide shows.
 func TestGeneratedNetworkFollowsTheGuides(t *testing.T) {
 	testenv.Soak(t, "generated")
