@@ -77,7 +77,7 @@ func TestProjects(t *testing.T) {
 		"plugin":      {"Dockerfile", name + ".yaml", "rollout.sh"},
 		"main-plugin": {"Dockerfile", name + ".yaml", "rollout.sh", "10-" + name + ".conflist", "network-attachment.yaml"},
 		"network":     {"Dockerfile", name + ".yaml", "gateways/conformance_test.go", "cmd/" + name + "-plugins/main.go"},
-		"extension":   {"Dockerfile", name + ".yaml", name + "-cilium.yaml", "bpf/ports.c", "ports_sums.go"},
+		"extension":   {"Dockerfile", name + ".yaml", name + "-cilium.yaml", "bpf/ports.c", "ports_sums.go", "rollout.sh"},
 	} {
 		t.Run(kind, func(t *testing.T) {
 			dir := generated(t, kind, module)
@@ -132,7 +132,11 @@ func checkMakefile(t *testing.T, dir, name string, files map[string]string) {
 	image := "localhost/" + name + ":dev"
 	assert.Regexp(t, `(?s)-o bin/`+name+` .* -t `+image+` `, run(t, dir, tool, "-n", "image"))
 	assert.Contains(t, files["Dockerfile"], "COPY bin/"+name+" ")
-	assert.Contains(t, run(t, dir, tool, "-n", "deploy", "IMAGE=other"), "s|"+image+"|other|")
+	replacement := "s|" + image + "|other|"
+	if files["bpf/ports.c"] != "" { // its script replaces the image
+		replacement = "IMAGE='other' sh rollout.sh deploy"
+	}
+	assert.Contains(t, run(t, dir, tool, "-n", "deploy", "IMAGE=other"), replacement)
 	images := regexp.MustCompile(`image: (\S+)`).FindAllStringSubmatch(files[name+".yaml"], -1)
 	require.NotEmpty(t, images)
 	for _, match := range images {

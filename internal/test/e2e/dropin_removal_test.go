@@ -203,7 +203,7 @@ func TestDropInRemovalOfOtherKinds(t *testing.T) {
 		name := filepath.Base(project)
 		for _, d := range deletions(name) {
 			t.Run(name+"/"+d.what, func(t *testing.T) {
-				a.shell(t, "make deploy; kubectl -n "+name+" rollout status daemonset "+name+" --timeout=3m")
+				a.shell(t, "make deploy")
 				a.shell(t, d.command)
 				a.requirePods(t, a.nodes, asGenerated) // the first project stays in force
 			})
