@@ -117,7 +117,7 @@ func (c *client) send(ctx context.Context, method, path string, body []byte) ([]
 
 	response, err := c.transport.RoundTrip(request)
 	if err != nil {
-		return nil, fmt.Errorf("cannot reach the API server at %s: %w", c.server, err)
+		return nil, fmt.Errorf("%w at %s: %w", errUnreachable, c.server, err)
 	}
 	defer func() { _ = response.Body.Close() }()
 
@@ -144,8 +144,7 @@ func newStatusError(response *http.Response, body []byte) *statusError {
 	_ = json.Unmarshal(body, e) // a load balancer sends no Status object
 	e.date, _ = http.ParseTime(response.Header.Get("Date"))
 
-	busy := e.code == http.StatusTooManyRequests || e.code >= http.StatusInternalServerError
-	if seconds, err := strconv.ParseUint(response.Header.Get("Retry-After"), 10, 16); busy && err == nil {
+	if seconds, err := strconv.ParseUint(response.Header.Get("Retry-After"), 10, 16); err == nil && isOutage(e) {
 		e.retryAfter = time.Duration(max(seconds, 1)) * time.Second
 	}
 	return e
@@ -164,3 +163,14 @@ func hasStatus(err error, code int) bool {
 func isRejection(err error) bool {
 	return hasStatus(err, http.StatusUnauthorized) || hasStatus(err, http.StatusForbidden)
 }
+
+// isOutage reports whether the server is unreachable, busy or failing.
+func isOutage(err error) bool {
+	var refusal *statusError
+	if errors.As(err, &refusal) {
+		return refusal.code == http.StatusTooManyRequests || refusal.code >= http.StatusInternalServerError
+	}
+	return errors.Is(err, errUnreachable)
+}
+
+var errUnreachable = errors.New("cannot reach the API server")

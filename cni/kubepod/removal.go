@@ -14,37 +14,53 @@ import (
 	"github.com/cnikit/cnikit/internal/wait"
 )
 
+const (
+	removalTimeout = 15 * time.Second // half of a pod's default grace period
+	maxChecks      = 7
+
+	// This many consecutive checks must see a removal, because a DaemonSet may be replaced, and an API server that is
+	// starting briefly rejects valid tokens.
+	confirmations = 3
+
+	// A doubt gets a second check, because SIGTERM can arrive before kubectl has deleted the rest of a manifest.
+	maxDoubts = 2
+)
+
 // Removed returns why the plugin must leave the node, or "" if it stays. The installer calls it at SIGTERM, which
-// precedes a rollout or a shutdown as well as a deletion. It takes at most a third of a pod's default grace period.
-//
-// Unless the DaemonSet is clearly alive, two consecutive checks must agree. A manifest is deleted or replaced one object
-// at a time, and an API server that is starting briefly rejects valid tokens.
+// precedes a rollout or a shutdown as well as a deletion.
 func (c *credentials) Removed(ctx context.Context, executable string) (reason string) {
-	ctx, cancel := context.WithTimeout(ctx, timeout)
+	ctx, cancel := context.WithTimeout(ctx, removalTimeout)
 	defer cancel()
 
-	file := kubeconfigOf(executable)
-	reason, err := c.checkRemoval(ctx, file)
-	if reason == "" && err == nil {
-		return ""
-	}
+	var err error
+	removals, doubts := 0, 0
+	for range maxChecks {
+		reason, err = c.checkRemoval(ctx, kubeconfigOf(executable))
+		switch {
+		case reason != "":
+			removals++
+		case err == nil:
+			return ""
+		case isOutage(err): // it may be brief, and after a deletion, no other installer will ask
+			removals = 0
+		default:
+			removals = 0
+			doubts++
+		}
 
-	for wait.Sleep(ctx, c.recheck) {
-		previous := reason
-		reason, err = c.checkRemoval(ctx, file)
-		if reason != "" && previous != "" {
+		if removals == confirmations {
 			return reason
 		}
-		if reason == "" && previous == "" {
+		if doubts == maxDoubts || !wait.Sleep(ctx, c.recheck) {
 			break
 		}
 	}
 
-	if err != nil {
-		c.log.Warn("cannot tell whether the DaemonSet was deleted, so the plugin stays", "error", err)
-	}
+	c.log.Warn("cannot tell whether the DaemonSet was deleted, so the plugin stays", "error", cmp.Or(err, errUnconfirmed))
 	return ""
 }
+
+var errUnconfirmed = errors.New("no time is left to confirm the API server's answer")
 
 // checkRemoval asks with the plugin's token, because the installer's own dies with its Pod. An error means doubt.
 func (c *credentials) checkRemoval(ctx context.Context, file string) (reason string, _ error) {
@@ -89,7 +105,7 @@ func (c *credentials) checkDeletion(ctx context.Context, file string) (reason st
 	case daemonSetErr != nil && isRejection(err):
 		return "", fmt.Errorf("%w: %w", errRejected, err)
 	}
-	return "", cmp.Or(daemonSetErr, err)
+	return "", cmp.Or(err, daemonSetErr)
 }
 
 // mayHaveExpired reports whether the stored token's age explains a rejection. An expired token and a revoked one get

@@ -121,13 +121,15 @@ func afterFirst(path string, e event) event {
 	return func(n *node) { n.afterward = map[string]event{path: e} }
 }
 
-func TestRemovedChecksTwice(t *testing.T) {
+func TestRemovedChecksAgain(t *testing.T) {
 	recovered := func(n *node) { clear(n.statuses) }
+	recoversAfterTwo := func(path string) event { return afterFirst(path, afterFirst(path, recovered)) }
 	for name, c := range map[string]struct {
 		events  []event
 		removed bool
 	}{
-		"the server is starting":    {[]event{answersAll(403), afterFirst(tokenPath, recovered)}, false},
+		"the server is starting":    {[]event{answersAll(403), recoversAfterTwo(tokenPath)}, false},
+		"a brief outage":            {[]event{deleted(ownDaemonSet), answersAll(503), recoversAfterTwo(ownNamespace)}, true},
 		"the DaemonSet is replaced": {[]event{answers(404, ownDaemonSet), afterFirst(ownDaemonSet, recovered)}, false},
 		"SIGTERM overtakes kubectl": {[]event{answers(403, ownDaemonSet), afterFirst(ownNamespace, answersAll(401))}, true},
 	} {
