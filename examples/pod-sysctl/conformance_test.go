@@ -33,12 +33,24 @@ func TestAddChangesThePodAndCheckNoticesDrift(t *testing.T) {
 	require.NoError(t, err)
 	value, err := pod.Sysctl(key)
 	require.NoError(t, err)
-	require.Equal(t, "123", value)
+	require.Equal(t, "123", value, "if the plugin selects pods, it must select the one in target")
 	require.NoError(t, calls.Check())
 
 	_, err = pod.SetSysctl(key, "124")
 	require.NoError(t, err)
 	require.ErrorContains(t, calls.Check(), key)
+}
+
+// If the plugin reads its Pod, it must skip the pods that the cluster needs in order to recover.
+func TestSystemPodsStartWithoutTheAPI(t *testing.T) {
+	cnitest.Need(t)
+	system := target(t, conf)
+	system.Args, system.Env = cnitest.FakePod(t, nil, `{"metadata": {"name": "kube-system"}}`)
+	calls := cnitest.NewLifecycle(t, system)
+
+	_, err := calls.Add()
+	require.NoError(t, err, "skip kube-system before you call kubepod.Read")
+	require.NoError(t, calls.Check(), "CHECK must pass for a pod that ADD has left alone")
 }
 
 // The plugin keeps the specification, in the test's own process.

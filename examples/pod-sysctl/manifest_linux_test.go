@@ -19,6 +19,9 @@ import (
 
 // podSpec has the fields of the installer's pod that the tests read.
 type podSpec struct {
+	ServiceAccountName           string
+	AutomountServiceAccountToken *bool
+
 	HostNetwork bool
 	Tolerations []map[string]any
 	Containers  []struct {
@@ -129,6 +132,11 @@ func TestManifestGrantsOnlyWhatTheCredentialsNeed(t *testing.T) {
 	if readsItsPod(t) {
 		accounts = []string{plugin().Type + "-reader"}
 		daemonSets = []string{readDaemonSet(t).Metadata.Name}
+		require.NotEmpty(t, readObjects(t, "RoleBinding"), `add the accounts and roles from cnikit's guide "Read the Pod"`)
+
+		pod := readManifest(t)
+		require.NotEmpty(t, pod.ServiceAccountName, "set serviceAccountName to the installer's account")
+		require.NotEqual(t, new(bool), pod.AutomountServiceAccountToken, "remove automountServiceAccountToken: false")
 	}
 
 	require.Equal(t, accounts, permittedNames(t, "serviceaccounts/token"),

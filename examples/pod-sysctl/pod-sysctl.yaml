@@ -1,4 +1,4 @@
-# Runs the installer on each node. Remove it with "make uninstall", because "kubectl delete" leaves the plugin active.
+# Runs the installer on each node. Remove it with "make uninstall", because "kubectl delete" can leave the plugin active.
 apiVersion: apps/v1
 kind: DaemonSet
 metadata:

@@ -227,6 +227,7 @@ restore_node() {
 		echo "The previous DaemonSet is back. If you reused its image tag, $node still has the new executable." >&2
 	elif [ -n "$started$pinned" ]; then
 		clean_nodes
+		echo "There is no previous DaemonSet to return to, so the plugin is now uninstalled on $node." >&2
 	else # the image doesn't run, so it has installed nothing and couldn't uninstall
 		kube delete daemonset "$name"
 	fi
