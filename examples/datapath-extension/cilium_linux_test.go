@@ -12,19 +12,41 @@ import (
 	"github.com/stretchr/testify/assert"
 	"github.com/stretchr/testify/require"
 	appsv1 "k8s.io/api/apps/v1"
+	corev1 "k8s.io/api/core/v1"
 
 	"github.com/cnikit/cnikit/datapath/extension"
 	"github.com/cnikit/cnikit/datapath/extension/extensiontest"
 )
 
+func runMain(t *testing.T, args ...string) (output string, _ error) {
+	cmd := exec.CommandContext(t.Context(), "/proc/self/exe", args...)
+	cmd.Env = append(os.Environ(), "RUN_MAIN=1")
+	out, err := cmd.CombinedOutput()
+	return string(out), err
+}
+
 func TestCiliumsManifest(t *testing.T) {
+	var r registration
 	var set appsv1.DaemonSet
-	readObjects(t, "datapath-extension-cilium.yaml", map[string]any{"apps/v1 DaemonSet": &set})
+	readObjects(t, "datapath-extension-cilium.yaml",
+		map[string]any{"cilium.io/v2alpha1 CiliumDatapathPlugin": &r, "apps/v1 DaemonSet": &set})
+	assert.Regexp(t, "^[a-z0-9]+$", r.Name)
+	assert.Contains(t, []extension.Policy{extension.Always, extension.BestEffort}, r.Spec.Policy)
+	assert.Contains(t, r.Labels, "after-rollout", `"make deploy" finds the registration by this label`)
+
 	pod := set.Spec.Template.Spec
 	container := pod.Containers[0]
 	assert.True(t, pod.HostNetwork, "the process must start before Cilium's programs, and see the pods' links")
 	assert.Equal(t, "system-node-critical", pod.PriorityClassName)
 	assert.Contains(t, container.Args, "-direction=egress", "with Cilium's defaults, ingress misses packets between pods")
+
+	socketDir := mountOf(t, pod, "/var/run/cilium/plugins/"+r.Name, corev1.HostPathDirectoryOrCreate)
+	assert.Contains(t, container.Args, "-socket="+filepath.Join(socketDir, extension.SocketName))
+	needed := []corev1.Capability{"BPF", "NET_ADMIN", "PERFMON", "SYS_ADMIN"}
+	assert.Subset(t, container.SecurityContext.Capabilities.Add, needed)
+
+	out, err := runMain(t, append(container.Args, "-h")...)
+	assert.NoError(t, err, out)
 
 	probe := container.ReadinessProbe.Exec.Command
 	assert.Equal(t, []string{"datapath-extension", "ready"}, probe[:2])
@@ -35,11 +57,9 @@ func TestProbeFailsOnlyAfterARefusal(t *testing.T) {
 	f := newFilter()
 	f.statusFile = filepath.Join(t.TempDir(), "status")
 	probe := func() string {
-		cmd := exec.CommandContext(t.Context(), "/proc/self/exe", "ready", f.statusFile)
-		cmd.Env = append(os.Environ(), "RUN_MAIN=1")
-		out, err := cmd.CombinedOutput()
+		out, err := runMain(t, "ready", f.statusFile)
 		require.Equal(t, len(out) > 0, err != nil, "%v: %s", err, out)
-		return string(out)
+		return out
 	}
 	require.Contains(t, probe(), "has not started")
 

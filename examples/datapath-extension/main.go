@@ -52,6 +52,7 @@ func main() {
 	address := flag.String("http", "", "`address` on which to serve /readyz (default: none)")
 	flag.Parse()
 	if flag.NArg() > 0 {
+		fmt.Fprintf(os.Stderr, "unexpected argument %q; use flags, or the command \"ready FILE\"\n", flag.Arg(0))
 		flag.Usage()
 		os.Exit(2)
 	}
@@ -100,8 +101,11 @@ func run(f *filter, s extension.Server, address string) error {
 func addTo(ports *[]uint16) func(string) error {
 	return func(text string) error {
 		port, err := strconv.ParseUint(text, 10, 16)
+		if err != nil {
+			return errors.New("use one port up to 65535, and repeat the flag for more")
+		}
 		*ports = append(*ports, uint16(port))
-		return err
+		return nil
 	}
 }
 

@@ -102,7 +102,7 @@ func TestRollout(t *testing.T) {
 	second := start(t, socket, "-drop=60000", "-dry-run", "-direction=egress")
 	second.await(t, http.StatusOK, "")
 	send(t, programsOf(t, h, pod)["from_pod"], next, packetsTo(60000)...)
-	second.await(t, http.StatusOK, "port 60000: 8 packets")
+	second.await(t, http.StatusOK, "port 60000: 8 packets") // otherwise, nothing is hooked at from_pod
 
 	// A new pod gets the hook even while no process runs.
 	first.stop()

@@ -26,28 +26,28 @@ check_network() {
 # apply FLAGS applies the manifest with the image.
 apply() { sed "s|localhost/$name:dev|$image|" "$manifest" | kubectl apply "$@" -f -; }
 
-# await_pods SECONDS
+# await_pods SECONDS CONSEQUENCE
 await_pods() {
 	kubectl -n "$namespace" rollout status daemonset "$name" --timeout="$1s" ||
 		fail "$(kubectl -n "$namespace" get pods -l "app.kubernetes.io/name=$name" -o wide)" \
-			"The events and logs of the pods that are not ready give the reason."
+			"The events and logs of the pods that are not ready give the reason." "$2"
 }
 
 # A pod becomes ready once the agent runs its hooks, so the registration cannot wait.
 deploy_on_cnikit() {
 	apply
-	await_pods "$timeout"
+	await_pods "$timeout" "Where the agent refuses this version, the previous one keeps running."
 }
 
 # Cilium backs off from an extension that isn't running, and calls a new process only when the registration changes.
 deploy_on_cilium() {
 	apply -l '!after-rollout'
-	await_pods "$timeout"
+	await_pods "$timeout" "Cilium has not been told to load this version. Deploy again once the pods are ready."
 	sed "s|^  version:.*|  version: \"$(date +%s)\"|" "$manifest" | kubectl apply -l after-rollout -f -
 
 	echo "Waiting 30 seconds for Cilium to load the hooks. A pod whose hooks are refused becomes unready."
 	sleep 30
-	await_pods 10
+	await_pods 10 "This version stays registered on all nodes. Deploy a working one, or uninstall."
 }
 
 # The registration comes first in the manifest, because with Always, it blocks new pods once the process is gone.

@@ -41,7 +41,7 @@ struct name {
 // Only the process uses this map. Cilium names a pod just once, so the name must outlast a restart.
 struct {
 	__uint(type, BPF_MAP_TYPE_HASH);
-	__uint(max_entries, 1024);
+	__uint(max_entries, 1024); // more than a node runs at once; the entries are too large to follow -pods
 	__type(key, __u32);
 	__type(value, struct name);
 } names SEC(".maps");
