@@ -13,6 +13,9 @@
 // elsewhere. Behind a bridge whose packets pass netfilter (bridge-nf-call-iptables), a container reaches itself when
 // its port is in hairpin mode.
 //
+// An IP that is only on kube-proxy's link kube-ipvs0 belongs to a Service, and has no host ports. ADD lists these IPs,
+// and a node agent with [github.com/cnikit/cnikit/cni/rules] follows later changes.
+//
 // # Claims
 //
 // The mappings are elements of sets in the nftables table "inet cnikit_hostports", with the attachment as comment; `nft

@@ -9,6 +9,7 @@ import (
 	"os"
 	"path"
 	"slices"
+	"sync/atomic"
 	"time"
 
 	"github.com/cnikit/cnikit/cni"
@@ -31,12 +32,22 @@ type Config struct {
 // A Keeper keeps the rules of one network. Its methods are safe for concurrent use.
 type Keeper struct {
 	config Config
-	target opaque.Table[string, faults]
+	target opaque.Table[string, state]
 	tables map[string]*nft.Keeper // used only for watching: package nat opens its own connections
+
+	servicesSeen, servicesWritten atomic.Uint64 // see state.services
 }
 
-// faults describes the differences between a table and the containers.
-type faults string
+// state is the desired or observed state of a table.
+type state struct {
+	faults string // describes the differences between the table and the containers
+
+	// services counts the changes to the Service IPs that host ports must skip. Each one is a new desired state, because
+	// as drift it would raise alerts and be repaired with a back-off.
+	services uint64
+}
+
+func (s state) String() string { return cmp.Or(s.faults, "healthy") }
 
 func tables() []string { return []string{nat.PortsTable, nat.MasqueradeTable, nat.MACsTable} }
 
@@ -52,13 +63,13 @@ func NewKeeper(c Config) (*Keeper, error) {
 	}
 
 	k := &Keeper{config: c, tables: map[string]*nft.Keeper{}}
-	k.target = reconcile.NewTable("rules of plugins", store{k}, reconcile.TableOptions[string, faults]{
-		Format: func(table string, f faults) string { return table + ": " + cmp.Or(string(f), "healthy") },
+	k.target = reconcile.NewTable("rules of plugins", store{k}, reconcile.TableOptions[string, state]{
+		Format: func(table string, s state) string { return table + ": " + s.String() },
 	})
 
-	wanted := map[string]faults{}
+	wanted := map[string]state{}
 	for _, table := range tables() {
-		wanted[table] = ""
+		wanted[table] = state{}
 		k.tables[table] = nat.NewKeeper(c.NetNS, table)
 	}
 	k.target.Replace(wanted)
@@ -86,15 +97,21 @@ func (k *Keeper) Watch(ctx context.Context, trigger func(...reconcile.Target)) e
 	return nil
 }
 
-// watchLinks reports deleted links and changes to the bridge. It ignores new container interfaces, because their
-// plugins write the rules themselves.
+// watchLinks reports deleted links, and changes to the bridge and to Service IPs. It ignores new container interfaces,
+// because their plugins write the rules themselves.
 func (k *Keeper) watchLinks(ctx context.Context, changed func()) error {
 	err := k.onNode(func(n node) error {
 		return nl.Watch(ctx, nil, []nl.EventKind{nl.LinkEvent, nl.AddrEvent}, func(events []nl.Event) {
-			bridge, _ := n.Link(n.Bridge) // may not exist
+			bridge, _ := n.Link(n.Bridge) // either may not exist
+			ipvs, _ := n.Link(nat.IPVSLink)
+			if ipvs.Index != 0 && slices.ContainsFunc(events, func(e nl.Event) bool { return e.Link == ipvs.Index }) {
+				k.target.Set(nat.PortsTable, state{services: k.servicesSeen.Add(1)})
+			}
+
 			matters := func(e nl.Event) bool {
 				linkDeleted := e.Kind == nl.LinkEvent && e.Gone
-				return e.Kind == nl.Overflow || linkDeleted || e.Link == bridge.Index
+				mayBeExternalIP := e.Kind == nl.AddrEvent && ipvs.Index != 0 && e.Link != ipvs.Index
+				return e.Kind == nl.Overflow || linkDeleted || mayBeExternalIP || e.Link == bridge.Index
 			}
 			if slices.ContainsFunc(events, matters) {
 				changed()
@@ -168,11 +185,11 @@ type store struct{ keeper *Keeper }
 
 // Observe implements [reconcile.Store]. It confirms a fault while holding the node's lock, because a plugin
 // may be in the middle of a change.
-func (s store) Observe(ctx context.Context) (map[string]faults, error) {
-	found := map[string]faults{}
+func (s store) Observe(ctx context.Context) (map[string]state, error) {
+	found := map[string]state{}
 	err := s.keeper.onNode(func(n node) error {
 		err := n.findFaults(ctx, found)
-		if err != nil || !slices.ContainsFunc(tables(), func(table string) bool { return found[table] != "" }) {
+		if err != nil || !slices.ContainsFunc(tables(), func(table string) bool { return found[table].faults != "" }) {
 			return err
 		}
 
@@ -184,20 +201,27 @@ func (s store) Observe(ctx context.Context) (map[string]faults, error) {
 
 		return n.findFaults(nl.WithView(ctx, nil), found) // without the snapshot
 	})
+
+	found[nat.PortsTable] = state{faults: found[nat.PortsTable].faults, services: s.keeper.servicesWritten.Load()}
 	return found, err
 }
 
 // Apply implements [reconcile.Store].
-func (s store) Apply(ctx context.Context, table string, _ faults, _ *faults) error {
+func (s store) Apply(ctx context.Context, table string, want state, _ *state) error {
 	defer s.keeper.tables[table].Wrote()
-	return s.keeper.changeTable(ctx, table, func(t pluginTable, n node) error {
+	err := s.keeper.changeTable(ctx, table, func(t pluginTable, n node) error {
 		links, err := n.Links()
 		if err != nil {
 			return err
 		}
 		return t.Repair(n.hostState(links))
 	})
+
+	if err == nil && table == nat.PortsTable {
+		s.keeper.servicesWritten.Store(want.services)
+	}
+	return err
 }
 
 // Delete implements [reconcile.Store]. The keys are always desired.
-func (store) Delete(context.Context, string, faults) error { return nil }
+func (store) Delete(context.Context, string, state) error { return nil }

@@ -86,7 +86,7 @@ func open(table string, use func(pluginTable) error) (err error) {
 }
 
 // findFaults sets the faults of each table.
-func (n node) findFaults(ctx context.Context, found map[string]faults) error {
+func (n node) findFaults(ctx context.Context, found map[string]state) error {
 	links, err := n.Snapshot(ctx)
 	if err != nil {
 		return err
@@ -94,10 +94,10 @@ func (n node) findFaults(ctx context.Context, found map[string]faults) error {
 
 	host := n.hostState(links)
 	for _, table := range tables() {
-		found[table] = ""
+		found[table] = state{}
 		err = errors.Join(err, n.open(table, func(t pluginTable) error {
 			text, err := t.Faults(host)
-			found[table] = faults(text)
+			found[table] = state{faults: text}
 			return err
 		}))
 	}

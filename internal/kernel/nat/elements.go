@@ -44,6 +44,9 @@ const (
 	PortsTable      = "cnikit_hostports"
 )
 
+// IPVSLink has all Service IPs in kube-proxy's IPVS mode. An IP that is only there is not the node's.
+const IPVSLink = "kube-ipvs0"
+
 // Elsewhere returns an address of the same family that only a default route leads to (RFC 1112, RFC 6666).
 func Elsewhere(like netip.Addr) netip.Addr {
 	if like.Is4() {

@@ -4,7 +4,6 @@ import (
 	"encoding/binary"
 	"errors"
 	"maps"
-	"net"
 	"net/netip"
 	"slices"
 
@@ -123,13 +122,13 @@ func (p *PortMap) deleteMovedFlows() error {
 		return nil
 	}
 
-	local, err := localAddresses()
+	local, err := p.localIPs()
 	if err != nil {
 		return err
 	}
 	moved := func(protocol byte, end netip.AddrPort, concerns func(move) bool) bool {
 		return slices.ContainsFunc(moves[service{protocol, end.Port()}], func(m move) bool {
-			isNodeIP := end.Addr().IsLoopback() || local[end.Addr()]
+			isNodeIP := end.Addr().IsLoopback() || local.own[end.Addr()]
 			return isNodeIP && m.at.Contains(end.Addr()) && concerns(m)
 		})
 	}
@@ -164,17 +163,6 @@ func filtersFor(moves map[service][]move) []conntrack.Filter {
 		}
 	}
 	return slices.Collect(maps.Keys(filters))
-}
-
-func localAddresses() (map[netip.Addr]bool, error) {
-	own, err := net.InterfaceAddrs()
-	local := map[netip.Addr]bool{}
-	for _, a := range own {
-		if p, err := netip.ParsePrefix(a.String()); err == nil {
-			local[p.Addr()] = true
-		}
-	}
-	return local, err
 }
 
 // deleteTombstones deletes the last elements of removed UDP mappings.

@@ -20,6 +20,10 @@ func (p *PortMap) Guard() error {
 	if p.checkRules() == nil || p.BesideReference() {
 		return nil
 	}
+
+	if err := p.detectIPVS(); err != nil {
+		return err
+	}
 	return p.ensureRules()
 }
 

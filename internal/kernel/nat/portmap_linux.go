@@ -6,6 +6,7 @@ import (
 	"net/netip"
 	"slices"
 	"strings"
+	"sync"
 
 	"golang.org/x/sys/unix"
 
@@ -28,6 +29,9 @@ type PortMap struct {
 
 	families   [2]portSets
 	tombstones map[tombstone]bool // for deleteTombstones
+
+	localIPs      func() (localIPs, error) // reads them once, because there may be thousands
+	servicesAdded bool                     // for deleteServiceFlows
 }
 
 // OpenPortMap opens the nftables table cnikit_hostports. The first change creates the missing parts of the table.
@@ -38,7 +42,7 @@ func OpenPortMap() (*PortMap, error) {
 	}
 
 	t.Needs = "Linux 5.6 with the modules nft_chain_nat, nft_nat, nft_masq, nft_ct, nft_counter and nft_fib_inet"
-	p := &PortMap{table: t, tombstones: map[tombstone]bool{}}
+	p := &PortMap{table: t, tombstones: map[tombstone]bool{}, localIPs: sync.OnceValues(readLocalIPs)}
 	p.layOut()
 	return p, nil
 }
@@ -77,7 +81,7 @@ func HasHostPorts() bool {
 // the next. Then it updates the connection tracking, without the lock.
 func (p *PortMap) Change(lock func() (unlock func(), err error), changes func() error) error {
 	err := p.table.Change(lock, changes)
-	flowErr := p.deleteMovedFlows()
+	flowErr := errors.Join(p.deleteMovedFlows(), p.deleteServiceFlows())
 	if err == nil && flowErr == nil && len(p.tombstones) > 0 {
 		err = p.table.Change(lock, p.deleteTombstones)
 	}
@@ -87,6 +91,10 @@ func (p *PortMap) Change(lock func() (unlock func(), err error), changes func() 
 // Add sets the mappings of an attachment and removes its earlier ones. It also removes the mappings of other
 // attachments with the same container address: their containers died without a DEL.
 func (p *PortMap) Add(o Owner, targets ...Target) error {
+	if err := p.detectIPVS(); err != nil {
+		return err
+	}
+
 	claims, err := p.list(isClaim)
 	if err != nil {
 		return err
@@ -119,7 +127,7 @@ func (p *PortMap) Add(o Owner, targets ...Target) error {
 	}
 
 	p.added = elements
-	return errors.Join(p.put(elements), p.syncMappings())
+	return errors.Join(p.put(elements), p.syncServices(), p.syncMappings())
 }
 
 // deadRivals returns the claims that beat the new ones, but belong to containers that died without a DEL.
@@ -290,8 +298,12 @@ func (p *PortMap) releasePorts(unwanted func(element) bool) error {
 	return errors.Join(err, p.syncMappings())
 }
 
-// Faults is [table.Faults], with the mappings that differ from the claims.
+// Faults is [table.Faults], with the mappings that differ from the claims, and outdated Service IPs.
 func (p *PortMap) Faults(h Host) (string, error) {
+	if err := p.detectIPVS(); err != nil {
+		return "", err
+	}
+
 	r, err := p.diff(h, h.Open != "")
 	if err != nil {
 		return "", err
@@ -300,17 +312,25 @@ func (p *PortMap) Faults(h Host) (string, error) {
 	over, missing, err := p.diffMappings()
 	r.dead = append(r.dead, over...)
 	r.lost = append(r.lost, missing...)
-	return r.String(), err
+
+	out, in, servicesErr := p.diffServices()
+	r.services = len(out) + len(in)
+	return r.String(), errors.Join(err, servicesErr)
 }
 
 // Repair is [table.Repair]. It restores the rules even without a mapping, if an interface has route_localnet enabled.
 func (p *PortMap) Repair(h Host) error {
+	if err := p.detectIPVS(); err != nil {
+		return err
+	}
+
 	noted, err := p.Conn.HasSet(openedSet)
 	if err != nil {
 		return err
 	}
 
-	if err := errors.Join(p.repair(h, h.Open != ""), p.syncMappings()); err != nil || noted || h.Open == "" {
+	err = errors.Join(p.repair(h, h.Open != ""), p.syncServices(), p.syncMappings())
+	if err != nil || noted || h.Open == "" {
 		return err
 	}
 	return p.NoteOpened(h.Open) // the note was lost with the table, or an earlier release did not make it

@@ -14,6 +14,9 @@ import (
 // afterOthers is the priority of the DNAT chains, which lets kube-proxy and the reference plugin run first.
 const afterOthers = -99
 
+// hostPortsChain gets the packets to local addresses.
+const hostPortsChain = "hostports"
+
 // statusDNAT is the conntrack status bit IPS_DST_NAT of linux/netfilter/nf_conntrack_common.h.
 const statusDNAT = 1 << 5
 
@@ -44,6 +47,7 @@ func (p *PortMap) layOut() {
 	}
 
 	p.Released = p.releasedChains
+	p.Optional = skipServices
 }
 
 // releasedChains returns the rules of the first release with host ports, which running containers may still have.
@@ -69,7 +73,7 @@ func commonChains(t *ruleset.Table, loopback4, loopback6 nft.Expr) (hostPorts, p
 	pre := t.Chain("prerouting", nft.NAT(nft.Prerouting, afterOthers))
 	out := t.Chain("output", nft.NAT(nft.Output, afterOthers))
 	input := t.Chain("input", nft.Filter(nft.Input, ruleset.PriorityFilter))
-	hostPorts = t.Chain("hostports", nft.Hook{})
+	hostPorts = t.Chain(hostPortsChain, nft.Hook{})
 	post = t.Chain("postrouting", nft.NAT(nft.Postrouting, ruleset.PrioritySNAT))
 
 	// The kernel drops packets to 127.0.0.1 from outside, until route_localnet is enabled. It always drops answers

@@ -11,6 +11,7 @@ import (
 type repair struct {
 	rules      bool      // the rules are missing, changed or switched off
 	dead, lost []element // to delete, and to add
+	services   int       // the number of Service IPs to delete or add
 
 	unrecorded map[string][]element // of running attachments, by comment
 	outdated   []string             // comments of records
@@ -28,6 +29,9 @@ func (r repair) String() string {
 	}
 	if len(r.dead) > 0 {
 		faults = append(faults, fmt.Sprintf("%d elements are left over, the first for %s", len(r.dead), r.dead[0].Comment))
+	}
+	if r.services > 0 {
+		faults = append(faults, fmt.Sprintf("%d Service IPs differ from those on %s", r.services, IPVSLink))
 	}
 	if n := len(r.unrecorded) + len(r.outdated); n > 0 {
 		faults = append(faults, fmt.Sprintf("%d records are missing or outdated", n))

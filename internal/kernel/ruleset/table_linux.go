@@ -29,6 +29,9 @@ type Table struct {
 	// Released returns the chains that an earlier release wrote, where they differ. It is nil if they do not.
 	Released func() map[string]nft.Chain
 
+	// Optional is the comment of rules that only some nodes need, if any. [Table.DamagedChain] tolerates them.
+	Optional string
+
 	unused []string // chains that another configuration has, and that must not exist
 }
 
@@ -102,6 +105,9 @@ func (t *Table) DamagedChain() (string, error) {
 	rules, err := t.Conn.Rules("")
 	if err != nil {
 		return "", err
+	}
+	if t.Optional != "" {
+		rules = slices.DeleteFunc(rules, func(r nft.Rule) bool { return r.Comment == t.Optional })
 	}
 
 	sameEffect := func(a, b nft.Rule) bool { return a.Equal(b) || a.Uncounted().Equal(b.Uncounted()) }

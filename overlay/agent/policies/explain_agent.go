@@ -7,7 +7,7 @@ import (
 	"errors"
 	"fmt"
 	"io"
-	"net"
+	"maps"
 	"net/http"
 	"net/netip"
 	"net/url"
@@ -22,6 +22,7 @@ import (
 
 	"github.com/cnikit/cnikit/overlay"
 	"github.com/cnikit/cnikit/overlay/agent"
+	"github.com/cnikit/cnikit/overlay/agent/internal/host"
 	"github.com/cnikit/cnikit/overlay/agent/internal/text"
 	"github.com/cnikit/cnikit/overlay/policy"
 	policykube "github.com/cnikit/cnikit/overlay/policy/kube"
@@ -120,13 +121,8 @@ func (l *lookup) dnatHints(ctx context.Context, to policy.End) dnatHints {
 
 // findNodes returns all known nodes. The local node comes first, with every address of this host.
 func (l *lookup) findNodes() nodeList {
-	own := nodeInfo{name: l.node.Config().Node}
-	addresses, _ := net.InterfaceAddrs() // the topology has the important ones
-	for _, a := range addresses {
-		if p, err := netip.ParsePrefix(a.String()); err == nil {
-			own.addresses = append(own.addresses, p.Addr())
-		}
-	}
+	addresses, _ := host.Addresses(nil) // the topology has the important ones
+	own := nodeInfo{name: l.node.Config().Node, addresses: slices.SortedFunc(maps.Keys(addresses), netip.Addr.Compare)}
 	if self := l.topology.Self; self != nil {
 		own.addresses = append(own.addresses, self.Underlay, self.Alternate)
 		own.podCIDRs = self.PodCIDRs

@@ -14,6 +14,7 @@ import (
 	"github.com/cnikit/cnikit/cni/netif"
 	"github.com/cnikit/cnikit/internal/codes"
 	"github.com/cnikit/cnikit/internal/inet"
+	"github.com/cnikit/cnikit/internal/kernel/nat"
 	"github.com/cnikit/cnikit/internal/kernel/nl"
 	"github.com/cnikit/cnikit/reconcile"
 )
@@ -71,7 +72,7 @@ func LinkWith(address netip.Addr) netif.Link {
 	return netif.Link{}
 }
 
-// Addresses returns all addresses of the node, each with the indexes of its links. The view may be nil.
+// Addresses returns the node's own addresses, each with the indexes of its links. The view may be nil.
 func Addresses(view *nl.View) (map[netip.Addr][]int, error) {
 	conn, err := nl.Open()
 	if err != nil {
@@ -80,10 +81,13 @@ func Addresses(view *nl.View) (map[netip.Addr][]int, error) {
 	defer conn.Close()
 
 	addrs, err := view.Addrs(conn, nil, syscall.AF_UNSPEC)
-	all := make(map[netip.Addr][]int, len(addrs))
+	services, _ := conn.Link(nat.IPVSLink) // most nodes lack it
+	all := map[netip.Addr][]int{}
 	for _, a := range addrs {
-		ip := inet.Addr(a.IP)
-		all[ip] = append(all[ip], a.LinkIndex)
+		if services == nil || a.LinkIndex != services.Attrs().Index {
+			ip := inet.Addr(a.IP)
+			all[ip] = append(all[ip], a.LinkIndex)
+		}
 	}
 	return all, err
 }
