@@ -190,6 +190,7 @@ kernels = $(strip $(or \
 	$(if $(filter oldest-%,$(1)),5.10), \
 	$(if $(filter arm64,$(1)),6.12-arm64), \
 	$(if $(filter middle-datapath flowtable cnitest e2e newest peers conformance,$(1)),6.12), \
+	$(if $(filter agent,$(1)),5.10 6.12), \
 	$(if $(filter datapath extension,$(1)),6.1 6.12 6.18 newest), \
 	$(if $(filter cni overlay rest,$(1)),5.10 6.1 6.12 6.18 newest)))
 

@@ -68,7 +68,7 @@ for tier; do
 	arm64) needed+=(qemu-system-aarch64:qemu-system-arm) ;;
 	image) needed+=(buildah:buildah busybox:busybox-static) ;;
 	guest) # amd64 alone; elsewhere its tests report that
-		[ "$(uname -m)" != x86_64 ] || guests=yes needed+=(qemu-system-x86_64:qemu-system-x86 xz:xz-utils depmod:kmod busybox:busybox-static)
+		[ "$(uname -m)" != x86_64 ] || guests=yes needed+=(qemu-system-x86_64:qemu-system-x86 xz:xz-utils depmod:kmod busybox:busybox-static ipvsadm:ipvsadm)
 		;;
 	*) die "unknown tier $tier: leave it out, or use lab, test, e2e, rules, guest, arm64, image, kind or sandbox" ;;
 	esac

@@ -5,6 +5,7 @@ import (
 	"net/netip"
 	"slices"
 	"testing"
+	"time"
 
 	"github.com/stretchr/testify/require"
 
@@ -71,6 +72,13 @@ func testTakeOverOfPolicyLog(t *testing.T, old release) {
 func testTakeOverOfPolicies(t *testing.T, old release, newFlags []string, check func(h *host, running release)) {
 	h, this := newHost(t), thisRelease(t)
 	api := newShopAPI(t, h)
+	api.putJSON("NetworkPolicy", `{"metadata":{"namespace":"shop","name":"db-egress"},
+		"spec":{"podSelector":{"matchLabels":{"app":"db"}},"policyTypes":["Egress"]}}`)
+	protectsNode := old.hasFlag(t, "-network-policy-own-node")
+	if protectsNode {
+		h.flags = append(h.flags, "-network-policy-own-node")
+	}
+
 	start := func(r release, flags ...string) {
 		agent := h.prepare(t, slices.Concat([]string{"run"}, h.flags, flags, r.logConvergence(t), []string{
 			"-source=kube", "-kubeconfig", api.endpoint.Kubeconfig(), "-network-policy", "-serve=notices",
@@ -90,6 +98,11 @@ func testTakeOverOfPolicies(t *testing.T, old release, newFlags []string, check 
 	defer denied.Close()
 	go denied.Run(t.Context())
 
+	toNode, err := cnitest.OpenUDP(t.Context(), db.ns, h.ns, netip.MustParseAddr("192.0.2.1"), time.Millisecond)
+	require.NoError(t, err)
+	defer toNode.Close()
+	go toNode.Run(t.Context())
+
 	for _, r := range []release{this, old, this} {
 		h.stop(t)
 		if r == old {
@@ -102,4 +115,5 @@ func testTakeOverOfPolicies(t *testing.T, old release, newFlags []string, check 
 		other.requireCutOff(t, db.ips[1], r.agent)
 	}
 	require.Zero(t, denied.Report().Back)
+	require.Equal(t, protectsNode, toNode.Report().Back == 0)
 }

@@ -40,10 +40,14 @@ func buildRelease(t *testing.T, commit string, folders ...string) release {
 	return release{filepath.Join(dir, "cnikit-agent"), dir}
 }
 
+func (r release) hasFlag(t *testing.T, name string) bool {
+	help, _ := exec.CommandContext(t.Context(), r.agent, "run", "-h").CombinedOutput()
+	return strings.Contains(string(help), name)
+}
+
 // logConvergence returns the flags that make the agent log its converged targets. The first releases always did.
 func (r release) logConvergence(t *testing.T) []string {
-	help, _ := exec.CommandContext(t.Context(), r.agent, "run", "-h").CombinedOutput()
-	if !strings.Contains(string(help), "-log-level") {
+	if !r.hasFlag(t, "-log-level") {
 		return nil
 	}
 	return []string{"-log-level=debug"}

@@ -354,6 +354,21 @@ func TestOwnNode(t *testing.T) {
 	}
 }
 
+func TestOwnNodeSeesThroughSNAT(t *testing.T) {
+	r, c := newTestNode(t, ownNode).wire(TCP, UDP), shop()
+	r.run("nft", `table inet host { chain input { type nat hook input priority 100
+		meta l4proto { tcp, udp } snat ip to `+addressesOf(other)[0].String()+`
+		meta l4proto { tcp, udp } snat ip6 to `+addressesOf(other)[1].String()+`
+	}; }`)
+	ports := []Port{{Protocol: TCP, Number: dbPort}, {Protocol: UDP, Number: dbPort}}
+	c.Policies[0].Egress = &Isolation{Allow: []Rule{{Ports: ports}}}
+	r.enforce(c)
+
+	r.reach(true, addressesOf(web), gatewaysOf(web), closedPort)
+	r.reach(true, addressesOf(db), gatewaysOf(db), dbPort)
+	r.reach(false, addressesOf(db), gatewaysOf(db), closedPort)
+}
+
 func TestOwnNodeBehindAService(t *testing.T) {
 	r, c := newTestNode(t, ownNode).wire(TCP, UDP), shop()
 	r.run("nft", `table inet proxy { chain pre { type nat hook prerouting priority -100

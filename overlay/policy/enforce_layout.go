@@ -18,6 +18,7 @@ const (
 
 	stateRelated   = 1 << 2
 	statusExpected = 1 << 0
+	statusSNAT     = 1 << 4
 	statusDNAT     = 1 << 5
 
 	packetBroadcast = 1
@@ -35,12 +36,19 @@ type family struct {
 	bits         int
 	only         nft.Expr // matches the packets of this family
 	source, dest nft.Field
+	client       nft.Field // the source of a request before SNAT
 }
 
 func families() []family {
 	return []family{
-		{suffix: "_v4", bits: 32, only: nft.Is(nft.Family, familyIPv4), source: nft.Source4, dest: nft.Dest4},
-		{suffix: "_v6", bits: 128, only: nft.Is(nft.Family, familyIPv6), source: nft.Source6, dest: nft.Dest6},
+		{
+			suffix: "_v4", bits: 32, only: nft.Is(nft.Family, familyIPv4),
+			source: nft.Source4, dest: nft.Dest4, client: nft.OriginalSource4,
+		},
+		{
+			suffix: "_v6", bits: 128, only: nft.Is(nft.Family, familyIPv6),
+			source: nft.Source6, dest: nft.Dest6, client: nft.OriginalSource6,
+		},
 	}
 }
 
@@ -49,11 +57,14 @@ func families() []family {
 // the client's real IP and, for a Service, the backend's IP and port.
 type packetPath struct {
 	direction
-	replies bool // from the server to the client
+	replies   bool // from the server to the client
+	afterSNAT bool // only conntrack still has the client's IP; for egress requests
 }
 
 func packetPaths() []packetPath {
-	return []packetPath{{ingress, false}, {ingress, true}, {egress, false}, {egress, true}}
+	return []packetPath{
+		{direction: ingress}, {direction: ingress, replies: true}, {direction: egress}, {direction: egress, replies: true},
+	}
 }
 
 // name returns the name of a chain for this path.
@@ -68,6 +79,9 @@ func (w packetPath) String() string { return w.name(w.direction.String()) }
 
 // ends returns the header fields that hold the IPs of the local pod and of its peer.
 func (w packetPath) ends(f family) (pod, peer nft.Field) {
+	if w.afterSNAT {
+		return f.client, f.dest
+	}
 	if (w.direction == ingress) != w.replies {
 		return f.dest, f.source
 	}
@@ -161,6 +175,9 @@ func (l layout) next(r *Rules, c Config) layout {
 	add(anonymous, func() nft.Chain { return anonymousChain(c) })
 	if c.OwnNode && len(r.isolated[egress]) > 0 {
 		add("to_node", func() nft.Chain { return inputChain(c) })
+		add(toNodeAfterSNAT, func() nft.Chain {
+			return nft.Chain{Rules: packetPath{direction: egress, afterSNAT: true}.inputRules(c)}
+		})
 		add("from_node", outputChain)
 	}
 
@@ -215,9 +232,10 @@ func (l layout) addChain(last layout, name string, build func() nft.Chain) {
 	l.Chains[name] = chain
 }
 
-// These are base chain priorities.
+// These are base chain priorities. Hooks with the same priority run in an order that depends on which came first.
 const (
-	afterIPVS         = 99   // after IPVS has taken its packets, and before SNAT
+	afterIPVS         = 101  // in INPUT, IPVS chooses the backend at 99, and SNAT is at 100
+	beforeIPVS        = -101 // in OUTPUT, DNAT is at -100, and IPVS gives a reply the Service's IP at -99
 	beforeBrNetfilter = -200 // in the bridge family, where br_netfilter skips the other chains of priority 0
 )
 
@@ -312,32 +330,40 @@ func anonymousChain(c Config) nft.Chain {
 		packetPath{direction: ingress}.verdicts(c))}
 }
 
-// inputChain applies egress policies to packets addressed to the node itself.
+const toNodeAfterSNAT = "to_node_after_snat"
+
+// inputChain applies egress policies to packets addressed to the node itself. A host's SNAT rule must not hide a pod.
 func inputChain(c Config) nft.Chain {
+	translated := rule("translated sources", nft.Goto(toNodeAfterSNAT), nft.Has(nft.Status, statusSNAT))
+	rules := append([]nft.Rule{translated}, packetPath{direction: egress}.inputRules(c)...)
+	return nft.Chain{Hook: nft.Filter(nft.Input, afterIPVS), Rules: rules}
+}
+
+func (w packetPath) inputRules(c Config) []nft.Rule {
 	const comment = "link-local addresses of isolated pods"
 	ethernet := nft.Is(nft.InLinkType, binary.NativeEndian.AppendUint16(nil, 1)...) // ARPHRD_ETHER
+	source6, _ := w.ends(families()[1])
 
-	rules := slices.Concat(
+	return slices.Concat(
 		[]nft.Rule{
-			rule("connections of the node", nft.Accept(), isReply()),
 			// A shortcut for traffic such as the tunnel's. It is IPv4 only, because an IPv6 source may be link-local.
-			packetPath{direction: egress}.notIsolated(families()[0]),
+			w.notIsolated(families()[0]),
+			rule("connections of the node", nft.Accept(), isReply()),
 			acceptDiscovery(isIPv6(), routerSolicitation),
 		},
 		acceptRelated(),
 		[]nft.Rule{
-			rule(comment, nft.Drop(), isIPv6(), isLinkLocal(nft.Source6), nft.In(egressLinks, nft.InLink)),
-			rule(comment, nft.Drop(), isIPv6(), isLinkLocal(nft.Source6), nft.In(bridges, nft.InLink), ethernet,
+			rule(comment, nft.Drop(), isIPv6(), isLinkLocal(source6), nft.In(egressLinks, nft.InLink)),
+			rule(comment, nft.Drop(), isIPv6(), isLinkLocal(source6), nft.In(bridges, nft.InLink), ethernet,
 				nft.In(egressMACs, nft.SourceMAC)),
 		},
-		packetPath{direction: egress}.verdicts(c))
-	return nft.Chain{Hook: nft.Filter(nft.Input, afterIPVS), Rules: rules}
+		w.verdicts(c))
 }
 
 // outputChain drops the node's replies on connections that are no longer allowed.
 func outputChain() nft.Chain {
 	replies := rule("replies", nft.Goto(packetPath{direction: egress, replies: true}.String()), isReply())
-	return nft.Chain{Hook: nft.Filter(nft.Output, 0), Rules: []nft.Rule{replies}}
+	return nft.Chain{Hook: nft.Filter(nft.Output, beforeIPVS), Rules: []nft.Rule{replies}}
 }
 
 // addPods adds the verdict maps and sets that hold the isolated pod IPs of one family.

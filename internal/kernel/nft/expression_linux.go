@@ -230,6 +230,8 @@ func (f Field) origin() origin {
 		Direction:       {name: "ct", key: unix.NFT_CT_DIRECTION},
 		TrackedProtocol: {name: "ct", key: unix.NFT_CT_PROTOCOL},
 		OriginalPort:    {name: "ct", key: unix.NFT_CT_PROTO_DST},
+		OriginalSource4: {name: "ct", key: unix.NFT_CT_SRC_IP},
+		OriginalSource6: {name: "ct", key: unix.NFT_CT_SRC_IP6},
 		SourceMAC:       {"payload", frame, 6, 6},
 		FrameType:       {"payload", frame, 12, 2},
 		ARPSender:       {"payload", network, 14, 4},
@@ -250,6 +252,8 @@ func (f Field) origin() origin {
 
 // load encodes the expression, with to as its destination register.
 func (o origin) load(to uint32) Expr {
+	ofTuple := o.key == unix.NFT_CT_PROTO_DST || o.key == unix.NFT_CT_SRC_IP || o.key == unix.NFT_CT_SRC_IP6
+
 	var more []byte
 	switch {
 	case o.name == "payload":
@@ -258,7 +262,7 @@ func (o origin) load(to uint32) Expr {
 		more = nlmsg.Number(unix.NFTA_FIB_FLAGS, unix.NFTA_FIB_F_SADDR|unix.NFTA_FIB_F_IIF)
 	case o.name == "fib":
 		more = nlmsg.Number(unix.NFTA_FIB_FLAGS, unix.NFTA_FIB_F_DADDR)
-	case o.name == "ct" && o.key == unix.NFT_CT_PROTO_DST:
+	case o.name == "ct" && ofTuple:
 		more = nlmsg.Bytes(unix.NFTA_CT_DIRECTION, []byte{0}) // original
 	}
 

@@ -98,7 +98,9 @@ const (
 	Status    // likewise
 	Direction // likewise: 1 for a reply
 	TrackedProtocol
-	OriginalPort // the destination port before DNAT
+	OriginalPort    // the destination port before DNAT
+	OriginalSource4 // the client's IP before SNAT
+	OriginalSource6 // likewise
 
 	SourceMAC
 	FrameType // in the header of the frame; unlike EtherType, it does not skip VLAN tags
@@ -197,9 +199,9 @@ func (f Field) typeNumber() uint32 {
 	switch f & (1<<fieldBits - 1) {
 	case Family:
 		return typeFamily
-	case Source4, Dest4, ARPSender:
+	case Source4, Dest4, ARPSender, OriginalSource4:
 		return typeIPv4
-	case Source6, Dest6:
+	case Source6, Dest6, OriginalSource6:
 		return typeIPv6
 	case SourceMAC:
 		return typeMAC

@@ -10,6 +10,7 @@ import (
 	apierrors "k8s.io/apimachinery/pkg/api/errors"
 
 	"github.com/cnikit/cnikit/internal/codes"
+	"github.com/cnikit/cnikit/internal/kernel/nat"
 	"github.com/cnikit/cnikit/overlay/agent/internal/conflist"
 	"github.com/cnikit/cnikit/overlay/agent/internal/host"
 	"github.com/cnikit/cnikit/overlay/agent/internal/status"
@@ -57,11 +58,12 @@ func (p *policies) enforcementGaps() (found reconcile.Findings) {
 	}
 	found = append(found, p.writeFindings()...)
 
-	if link, err := host.Link("kube-ipvs0"); err == nil {
+	if link, err := host.Link(nat.IPVSLink); err == nil {
 		found = append(found, reconcile.Finding{
 			Code: codes.KubeProxyIPVS, Subject: link.Name,
-			Message: "connections through Services bypass the NetworkPolicies of this node, because kube-proxy uses IPVS",
-			Fix:     "switch kube-proxy to nftables or iptables mode",
+			Message: "kube-proxy uses IPVS, so this node's NetworkPolicies check only the replies from a Service: " +
+				"denied UDP packets can still arrive, and an isolated pod may not reach itself through its Service",
+			Fix: "switch kube-proxy to nftables or iptables mode",
 		})
 	}
 	return found
