@@ -119,8 +119,9 @@ type Config struct {
 	// AddNeedsReady makes ADD check ReadyFile and TunnelDevice, too, and fail with code 11. It is for networks that
 	// must not have containers before their agent has run, with runtimes that do not call STATUS. Default: false.
 	//
-	// If the file names an abstract Unix datagram socket in "confirmSocket", the first container on the node also waits
-	// up to five seconds for the agent to bind it, because the file may be left from before a reset of the node.
+	// The first container on the node waits up to five seconds for a starting agent. If the file names an abstract Unix
+	// datagram socket in "confirmSocket", the agent must also have bound that, because the file may be left from before a
+	// reset of the node.
 	AddNeedsReady bool `json:"addNeedsReady"`
 
 	requested

@@ -131,6 +131,7 @@ func TestStatusOfReportAndTunnel(t *testing.T) {
 
 // After a reboot the conflist is there, but not the report.
 func TestAddNeedsReady(t *testing.T) {
+	t.Parallel()
 	e, pod := newExecutable(t), newSpace(t, "c1")
 	file := reportFile(t)
 	c := e.config("readyFile", file, "addNeedsReady", true, "cniVersion", "1.0.0")
@@ -143,6 +144,35 @@ func TestAddNeedsReady(t *testing.T) {
 	writes(`{"ready":true}`)(t, file)
 	_, err = e.run(t, invocation(cni.CommandAdd, pod, "eth0"), c)
 	require.NoError(t, err)
+}
+
+func TestTheFirstPodWaitsForAStartingAgent(t *testing.T) {
+	t.Parallel()
+	const ready = `{"ready":true,"podCIDRs":["10.1.0.0/24","fd00:1::/64"]}`
+	for name, test := range map[string]struct{ first, then, failure string }{
+		"no report":       {then: ready},
+		"not ready yet":   {first: `{"ready":false}`, then: ready},
+		"no Pod CIDRs":    {then: `{"ready":true}`},
+		"other Pod CIDRs": {then: `{"ready":true,"podCIDRs":["10.9.0.0/24"]}`, failure: "confirm the node's Pod CIDRs"},
+		"never ready":     {then: `{"ready":false,"reason":"no underlay"}`, failure: "no underlay"},
+	} {
+		t.Run(name, func(t *testing.T) {
+			t.Parallel()
+			e, pod, file := newExecutable(t), newSpace(t, "c1"), reportFile(t)
+			if test.first != "" {
+				writes(test.first)(t, file)
+			}
+			writes(test.then)(t, file+".new")
+			defer time.AfterFunc(3*time.Second, func() { _ = os.Rename(file+".new", file) }).Stop()
+
+			_, err := e.run(t, invocation(cni.CommandAdd, pod, "eth0"), e.config("readyFile", file, "addNeedsReady", true))
+			if test.failure == "" {
+				require.NoError(t, err)
+			} else {
+				requireCode(t, err, cni.CodeTryAgain, test.failure)
+			}
+		})
+	}
 }
 
 func TestOnlyTheFirstPodWaitsForTheAgent(t *testing.T) {

@@ -20,31 +20,39 @@ import (
 // A node without pods may have been reset, and have joined again with other Pod CIDRs. That leaves the conflist and the
 // agent's report in place, so the first pod needs a running agent to confirm them.
 
-// agentPatience is how long the first pod waits. It covers a restart of the agent.
+// agentPatience is how long the first pod waits. It covers a start of the agent, because some runtimes never retry.
 const agentPatience = 5 * time.Second
 
 // awaitReady is [Attachment.CheckReady] for an ADD.
 func (a *Attachment) awaitReady(ctx context.Context) error {
 	r, err := a.readyReport()
-	if err != nil {
-		return err
-	}
-	if r.isConfirmed() || a.hasPods() {
+	reported := err == nil
+	if reported && r.isConfirmed() {
 		return nil
+	}
+	if a.ReadyFile == "" || a.hasPods() {
+		return err
 	}
 
 	ctx, cancel := context.WithTimeout(ctx, agentPatience)
 	defer cancel()
 
 	for wait.Sleep(ctx, 50*time.Millisecond) {
-		if r.isConfirmed() {
-			return nil
+		// The agent writes a new conflist before its report. This ADD may have the new one, or still the old.
+		var newer report
+		newer, err = a.readyReport()
+		nothingToCompare := !reported && newer.PodCIDRs == nil
+		if err == nil && (nothingToCompare || newer.describes(a.raw)) {
+			r, reported = newer, true
 		}
 
-		// The agent writes a new conflist before its report. This ADD may have the new one, or still the old.
-		if newer, err := a.readyReport(); err == nil && newer.describes(a.raw) {
-			r = newer
+		if reported && r.isConfirmed() {
+			return nil
 		}
+	}
+
+	if err != nil {
+		return err
 	}
 	return errors.New("the first pod on a node waits for the node agent to confirm the node's Pod CIDRs; " +
 		"if this lasts, check that the agent runs on this node, and read its log")
