@@ -3,13 +3,16 @@ package agent_test
 import (
 	"fmt"
 	"net/netip"
+	"os"
 	"strings"
 	"testing"
+	"time"
 
 	"github.com/stretchr/testify/require"
 
 	"github.com/cnikit/cnikit/internal/codes"
 	"github.com/cnikit/cnikit/internal/test/fakeapi"
+	"github.com/cnikit/cnikit/internal/test/rig"
 )
 
 func TestALaterListOfPodsIsReportedAndDoesNotDelayNewPods(t *testing.T) {
@@ -70,4 +73,48 @@ func TestTheLogNamesAPodThatIsInNoWatch(t *testing.T) {
 	h.awaitLog(t, `"watching all Pods of the cluster" reason="NetworkPolicy shop/db has a named egress port`, 1)
 	require.Eventually(t, func() bool { return strings.Contains(h.runCommand(t, exitOK, "status"), "[all-pods-watched]") },
 		patience, step)
+}
+
+// This is the manual's advice. With one direction denied, each node could take the other's packets for replies.
+func TestIsolatingAPodBothWaysStopsATwoWayUDPFlow(t *testing.T) {
+	long(t)
+	c := newCluster(t, 2)
+	api := newAPIServer(t, c.hosts[0], c.nodes...)
+	api.putJSON("Pod", localPod("a"), shopPod("b", `"nodeName":"b"`, ""))
+	for i, endpoint := range []*apiServer{api, api.alsoOn(c.hosts[1])} {
+		h := c.hosts[i]
+		require.NoError(t, os.Remove(h.path("bin")))
+		(&gateRig{host: h, t: t, api: endpoint}).runWithPolicies()
+		c.pods = append(c.pods, h.addAsKubelet(t, c.nodes[i].Name))
+	}
+
+	var ends []*echoClient
+	for i, p := range c.pods {
+		for family, ip := range c.pods[1-i].ips {
+			end, err := dialEcho(p.ns, "udp", p.ips[family], 7000, netip.AddrPortFrom(ip, 7000), patience)
+			require.NoError(t, err)
+			t.Cleanup(end.abort)
+			ends = append(ends, end)
+		}
+	}
+	exchange := func() (arrived int) {
+		for _, end := range ends {
+			_, _ = end.Write([]byte{0})
+			_ = end.SetReadDeadline(time.Now().Add(step))
+			n, _ := end.Read(make([]byte, 1))
+			arrived += n
+		}
+		return arrived
+	}
+	rig.Await(t, "the flows pass", func() bool { return exchange() == len(ends) })
+
+	api.putJSON("NetworkPolicy", `{"metadata":{"namespace":"shop","name":"b"},
+		"spec":{"podSelector":{"matchLabels":{"app":"b"}},"policyTypes":["Ingress","Egress"]}}`)
+	c.hosts[1].awaitOutput(t, "nft list set inet cnikit_policy_cnikit isolated_egress_v4", c.pods[1].ips[0].String(), 1)
+	rig.Await(t, "the flows stop", func() bool { return exchange() == 0 })
+
+	// The agent deletes their conntrack entries after five seconds.
+	for began := time.Now(); time.Since(began) < 10*time.Second; {
+		require.Zero(t, exchange())
+	}
 }
