@@ -38,7 +38,7 @@ func TestExplainAgreesWithRealPackets(t *testing.T) {
 
 	agent := h.prepare(t, slices.Concat([]string{"run"}, h.flags,
 		h.pluginFlags(t, "-network-policy", "-source", "kube", "-kubeconfig", api.endpoint.Kubeconfig()))...)
-	agent.Env = append(agent.Env, "KUBERNETES_PORT_443_TCP_ADDR=10.43.0.1")
+	agent.Env = append(agent.Environ(), "KUBERNETES_PORT_443_TCP_ADDR=10.43.0.1")
 	h.launch(t, agent)
 	h.awaitStatus(t, policiesHold)
 	h.awaitSocket(t)

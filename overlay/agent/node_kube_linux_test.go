@@ -1,6 +1,7 @@
 package agent_test
 
 import (
+	"os"
 	"testing"
 
 	"github.com/stretchr/testify/assert"
@@ -94,7 +95,7 @@ func TestAgentNeedsAUsableKubeconfig(t *testing.T) {
 		"KUBERNETES_SERVICE_HOST and KUBERNETES_SERVICE_PORT are not set": {"-source", "kube"},
 	} {
 		cmd := h.prepare(t, append([]string{"run", "-node", "a"}, flags...)...)
-		cmd.Env = []string{"PATH=/"}
+		cmd.Env = []string{"PATH=/", "GORACE=" + os.Getenv("GORACE")}
 		require.Error(t, cmd.Run())
 		assert.Contains(t, h.log(), want)
 	}

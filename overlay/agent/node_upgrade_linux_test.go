@@ -182,7 +182,7 @@ func TestASecondAgentNamesThePodOfTheFirst(t *testing.T) {
 	long(t)
 	h := newHost(t, nodeA())
 	first := h.prepare(t, append([]string{"run"}, h.fileFlags()...)...)
-	first.Env = []string{"POD_NAME=cnikit-x7k2p"}
+	first.Env = append(first.Environ(), "POD_NAME=cnikit-x7k2p")
 	defer h.node.Launch(t, first).Stop(t)
 	h.awaitStatus(t, isReady)
 

@@ -17,6 +17,7 @@ import (
 	"github.com/stretchr/testify/require"
 
 	"github.com/cnikit/cnikit/cni/cnitest"
+	"github.com/cnikit/cnikit/internal/test/testenv"
 )
 
 // capture runs a program on the host, and returns its output and exit code.
@@ -77,7 +78,7 @@ func (h *host) prepare(t testing.TB, args ...string) *cnitest.Cmd {
 }
 
 func agentProgram(t testing.TB) string {
-	return cnitest.Build(t, "github.com/cnikit/cnikit/examples/bridge-vxlan/cnikit-agent")
+	return testenv.BuildLikeTest(t, "github.com/cnikit/cnikit/examples/bridge-vxlan/cnikit-agent")
 }
 
 // confine returns a command line that runs the program with the chart's capabilities. Like the chart, it allows more

@@ -41,7 +41,7 @@ func TestMain(m *testing.M) {
 		os.Args = os.Args[1:]
 		Main(testConfig())
 	}
-	os.Exit(m.Run())
+	os.Exit(testenv.RunAndReportRaces(m))
 }
 
 // plain is a backend without a description, and without state.
