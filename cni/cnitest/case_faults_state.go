@@ -256,7 +256,7 @@ func (p *caseEnv) corruptFile(number int, what string, tear func([]byte) []byte)
 	torn := strings.ReplaceAll(files[number], p.stateDir(), Placeholder) + " is " + what
 
 	if another := p.callsWith(torn, a, kept); distinctIPs && shareAddress(kept, another) {
-		p.fault("%s, and ADD gives another container an address of an attachment with intact files: %s", torn, another.parsed)
+		p.fault("when %s, ADD assigns an IP that another container still uses: %s", torn, another.parsed)
 	}
 	has := intact()
 	if lost := slices.DeleteFunc(was, func(thing string) bool { return slices.Contains(has, thing) }); len(lost) > 0 {

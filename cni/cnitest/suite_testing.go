@@ -72,7 +72,7 @@ func (x *suite) logSummary(t *testing.T, outcomes []Outcome) {
 	}
 
 	if len(warned) > 0 {
-		t.Logf("Options.Strict treats these warnings as failures: %s", strings.Join(warned, ", "))
+		t.Logf("these warnings would fail the test with Options.Strict: %s", strings.Join(warned, ", "))
 	}
 	if len(inherited) > 0 {
 		t.Logf("warnings caused by skel: %s", strings.Join(inherited, ", "))

@@ -75,7 +75,7 @@ func TestRun(t *testing.T) {
 				return
 			}
 			require.NotContains(t, out, "--- FAIL: TestRun/version/known")
-			require.Contains(t, out, "Options.Strict treats these warnings as failures: version/known\n")
+			require.Contains(t, out, "these warnings would fail the test with Options.Strict: version/known\n")
 		})
 	}
 	t.Run("one case", func(t *testing.T) {

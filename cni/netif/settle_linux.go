@@ -68,7 +68,7 @@ func (i Interface) WaitAnswering(ctx context.Context, addrs ...netip.Addr) error
 		}
 
 		if err := i.in.await(ctx, settleTimeout, nl.AddrEvent, ready); err != nil {
-			return fmt.Errorf("wait for interface %q to answer for %s: %w", i.Name(), addr, err)
+			return fmt.Errorf("wait for interface %q to answer neighbor solicitations for %s: %w", i.Name(), addr, err)
 		}
 	}
 	return nil

@@ -124,7 +124,7 @@ func (r *prepareResult) check(request *wire.PrepareRequest, l Limits) error {
 	for _, name := range response.HostMaps {
 		if m := request.Collection.Maps[name]; m == nil && strings.HasPrefix(name, "dp_") {
 			errs = append(errs, fmt.Errorf("the name %.253q is reserved for the maps of dispatchers and other extensions: "+
-				"use a map of the request", name))
+				"choose a map that the request lists", name))
 		} else if m.GetWithheld() {
 			errs = append(errs, errWithheld(name))
 		}

@@ -128,17 +128,17 @@ func TestUninstallRemovesNothingBesideForeignObjects(t *testing.T) {
 	}{
 		"a bridge of another plugin": {
 			there: func(t *testing.T, h *host) { h.do(t, "ip link add cni0 type bridge") },
-			want:  `-bridge="" to skip it, or run ip link delete cni0`,
+			want:  `-bridge= to skip it, or run ip link delete cni0`,
 			leave: "-bridge=",
 		},
 		"no bridge": {
 			there: func(t *testing.T, h *host) { h.do(t, "ip link add cni0 type veth peer name other") },
-			want:  `cni0 is a veth, not a bridge; set -bridge=""`,
+			want:  `cni0 is a veth, not a bridge; set -bridge= to`,
 			leave: "-bridge=",
 		},
 		"another network's conflist": {
 			there: func(t *testing.T, h *host) { h.putConflist(t, `{"name":"theirs","plugins":[{"type":"p"}]}`) },
-			want:  `10-cnikit.conflist: is the conflist of network "theirs", not of "cnikit"; set -conflist="" to skip it, or set -network`,
+			want:  `10-cnikit.conflist: is the conflist of network "theirs", not of "cnikit"; set -conflist= to skip it, or set -network`,
 			leave: "-conflist=", conflistStays: true,
 		},
 		"something else": {

@@ -332,9 +332,9 @@ func (r removal) foreignBridge(links []netif.Link) error {
 	switch link, exists := host.Named(links, r.Conflist.Bridge); {
 	case !exists:
 	case link.Kind != "bridge":
-		return fmt.Errorf(`%s is a %s, not a bridge; set -bridge="" to skip it`, link.Name, link.Kind)
+		return fmt.Errorf(`%s is a %s, not a bridge; set -bridge= to skip it`, link.Name, link.Kind)
 	case !strings.HasPrefix(link.Alias, bridge.Mark):
-		return fmt.Errorf(`the bridge %s was created by another program; set -bridge="" to skip it, or run ip link delete %s`,
+		return fmt.Errorf(`the bridge %s was created by another program; set -bridge= to skip it, or run ip link delete %s`,
 			link.Name, link.Name)
 	}
 	return nil
@@ -346,7 +346,7 @@ func (r removal) foreignConflist() error {
 		return nil
 	}
 	if err := r.files.Foreign(); err != nil {
-		return fmt.Errorf(`%w; set -conflist="" to skip it, or set -network to uninstall another network`, err)
+		return fmt.Errorf(`%w; set -conflist= to skip it, or set -network to uninstall another network`, err)
 	}
 	return nil
 }

@@ -248,7 +248,7 @@ func (s Settings) missingTypes(types []string) []string {
 func (s Settings) pluginMissing(file string, missing []string, fix string) reconcile.Finding {
 	return reconcile.Finding{
 		Code: codes.PluginMissing, Subject: file, Fix: fix,
-		Message: fmt.Sprintf("%s: needs %s, missing from %s, so no pod can be attached",
+		Message: fmt.Sprintf("no pod can start: %s uses the plugins %s, which are missing from %s",
 			file, strings.Join(missing, ", "), s.BinDir),
 	}
 }

@@ -85,7 +85,7 @@ func TestPrecedenceOfDelegatingFiles(t *testing.T) {
 
 			if c.warning == "" {
 				require.Empty(t, s.Precedence())
-				s.BinDir, c.warning = t.TempDir(), "no pod can be attached" // an uninstall leaves the file behind
+				s.BinDir, c.warning = t.TempDir(), "no pod can start" // an uninstall leaves the file behind
 			}
 			found := s.Precedence()
 			require.Len(t, found, 1)
@@ -101,7 +101,7 @@ func TestAMeshBehindThinMultus(t *testing.T) {
 
 	for warning, c := range map[string]struct{ ours, copied string }{
 		"outdated copy": {meshed, plain},
-		"needs mesh":    {plain, meshed},
+		"plugins mesh":  {plain, meshed},
 	} {
 		multus := `{"cniVersion":"0.3.1","name":"multus","type":"multus","delegates":[` + c.copied + `]}`
 		require.NoError(t, os.WriteFile(s.Path(), []byte(c.ours), 0o600))

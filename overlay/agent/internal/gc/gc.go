@@ -242,7 +242,7 @@ func (s Settings) collectOne(
 ) (result, reason string) {
 	switch {
 	case a.cached == nil && len(a.leases) == 0:
-		return resultSkipped, ": it has only an interface, as during an ADD or a DEL"
+		return resultSkipped, ": it has no lease or cached result, so an ADD or DEL may be in progress"
 	case a.verdict.State == orphan.Young:
 		return resultSkipped, ": it is younger than -gc-grace"
 	case a.verdict.State == orphan.InUse:
