@@ -22,11 +22,13 @@ import (
 type savedHost struct {
 	*host
 	runner chain.Runner
+	this   release
 }
 
-// restoreHost needs its own mounts, because the files have absolute paths.
+// restoreHost needs its own mounts, because the files have absolute paths. They may hide the clone, so this release
+// is looked up first.
 func restoreHost(t *testing.T) savedHost {
-	h := savedHost{host: newHost(t)}
+	h := savedHost{host: newHost(t), this: thisRelease(t)}
 	require.NoError(t, os.Remove(h.run)) // before it is hidden
 	h.dir = "/var/tmp/cnikit-state-v1"
 	for _, dir := range []string{"/run", "/var/tmp"} {
@@ -39,7 +41,7 @@ func restoreHost(t *testing.T) savedHost {
 		"install -D "+h.path("status.json")+" "+defaultStatus,
 	)
 	h.flags = []string{"-node", "node-a", "-conf-dir", h.path("net.d"), "-data-dir", h.path("networks")}
-	h.runner = h.node.Runner(t, imageDir(t), h.path("chain"))
+	h.runner = h.node.Runner(t, h.this.plugins, h.path("chain"))
 	return h
 }
 
@@ -49,7 +51,6 @@ func TestTheStateOfTheFirstReleaseIsTakenOver(t *testing.T) {
 		return
 	}
 
-	this := thisRelease(t)
 	h := restoreHost(t)
 	h.requireIntact(t)
 	saved := map[string]any{}
@@ -57,7 +58,7 @@ func TestTheStateOfTheFirstReleaseIsTakenOver(t *testing.T) {
 		saved[path] = readJSON(t, path)
 	}
 
-	h.takeOver(t, this, "conflist")
+	h.takeOver(t, h.this, "conflist")
 	awaitFileText(t, defaultStatus, `"device"`, 1)
 	h.runner.Path = []string{h.path("bin")}
 	h.requireIntact(t)
@@ -74,7 +75,8 @@ func TestTheStateOfTheFirstReleaseIsTakenOver(t *testing.T) {
 
 	h.deletePods(t)
 	h.stop(t)
-	h.uninstall(t, exitOK, "-status-file", defaultStatus, "-data-dir", h.path("networks"))
+	h.runScript(t, "%s uninstall -conf-dir %s -bin-dir %s -data-dir %s",
+		h.this.agent, h.path("net.d"), h.path("bin"), h.path("networks"))
 	require.NotContains(t, h.do(t, "ip -br link"), "cni")
 	require.Empty(t, h.do(t, "find "+h.path("bin")+" "+h.path("net.d")+" -type f"))
 }
@@ -102,8 +104,7 @@ func (h savedHost) requireIntact(t *testing.T) {
 	require.Equal(t, h.do(t, "cat "+h.path("expected-cached")), text.String())
 	h.requireLeases(t, ".")
 	require.NoError(t, h.runner.Status(t.Context(), h.list(t)))
-	code, _, reason := execute(t, "ready")
-	require.Equal(t, exitOK, code, reason)
+	h.do(t, h.this.agent+" ready")
 }
 
 // requireLeases requires exactly the saved leases that match a pattern.

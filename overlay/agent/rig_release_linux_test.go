@@ -59,10 +59,9 @@ func (h *host) takeOver(t *testing.T, r release, last string) {
 		h.stop(t)
 	}
 	logged := len(h.log())
-	agent := h.prepare(t, slices.Concat([]string{"run"}, h.flags,
+	agent := h.node.Logged(t, r.agent, slices.Concat([]string{"run"}, h.flags,
 		[]string{"-topology", h.path("topology.json"), "-bin-dir", h.path("bin"), "-executables", r.plugins})...)
 	agent.Args = append(agent.Args, r.logConvergence(t)...)
-	agent.Path = r.agent
 	h.launch(t, agent)
 	line := "target=" + last + " converged=true" // repeated after an interrupted dump
 	h.awaitLogAfter(t, logged, line)

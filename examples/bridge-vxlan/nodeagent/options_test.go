@@ -110,7 +110,7 @@ func TestOptionsOfRun(t *testing.T) {
 			"-underlay-interface eth1 -underlay-cidrs 10.0.0.0/8", `with -underlay-cidrs`,
 		},
 		"underlay/types of Nodes": {"-address-types ExternalIP", `-address-types: has no meaning with -source file`},
-		"advertise/not in a file": {"-advertise", `-advertise: `},
+		"advertise/not in a file": {"-advertise", `-advertise: does not work with -source file`},
 		"grace/not negative":      {"-tunnel-grace -1s", `-tunnel-grace="-1s": is negative`},
 		"cache/age":               {"-cache-max-age -1s", `-cache-max-age="-1s": is negative`},
 		"cache/absolute":          {"-cache-file ~/c", `-cache-file="~/c": is not an absolute path`},
