@@ -56,6 +56,8 @@ func TestFromFlannel(t *testing.T) {
 			o.startRegistry(t)
 			o.vars["PROGRAMS"] = t.TempDir() // TestProcedures covers the build with the pins
 			o.shell(t, `CGO_ENABLED=0 go build -C "$TREE" -o "$PROGRAMS" ./examples/bridge-vxlan/cnikit-{agent,bridge}`)
+			o.vars["GOBIN"] = o.tools
+			o.run(t, "install plugin")
 			o.buildChart(t)
 			configured := strings.NewReplacer(`"vxlan"`, `"`+c.backend+`"`, `"EnableNFTables": false`,
 				fmt.Sprintf(`"EnableNFTables": %t, "EnableIPv6": true, "IPv6Network": "fd00:10:244::/56"`, c.nftables),
@@ -360,6 +362,13 @@ func (o *migration) requireHostPort(t *testing.T, p *pod) {
 // testPolicy isolates old pods from one pod.
 func (o *migration) testPolicy(t *testing.T, outsider, friend *pod, isolated ...*pod) {
 	o.run(t, "flannel policies")
+
+	// A later change by the install page must not undo the migration's steps.
+	o.run(t, "get values")
+	o.shell(t, "echo 'events: true' >>values.yaml")
+	o.run(t, "options")
+	require.Contains(t, o.agents(t, "args"), "-flannel=remove")
+
 	o.shell(t, "kubectl label pod "+outsider.name+" outsider=yes")
 	policy := object(t, `{apiVersion: networking.k8s.io/v1, kind: NetworkPolicy,
   metadata: {name: friends, namespace: default}, spec: {podSelector: {},

@@ -192,6 +192,7 @@ func (o *operator) testHelm(t *testing.T) {
 	pods := o.runPods(t, "steady", o.nodes...)
 	requireAllPairs(t, pods...)
 	requireUntouched(t, pods[0], pods[1], func() {
+		o.run(t, "get values")
 		o.write(t, "values.yaml")
 		before := o.agents(t, "image")
 		o.run(t, "options")
