@@ -63,7 +63,7 @@ helm upgrade cnikit $chart -n kube-system --reset-then-reuse-values \\
   --set image.repository=$registry/cnikit,image.tag=,image.digest=
 ~~~
 
-To [roll back]($tree/docs/run/upgrade.md#roll-back), run one of these. Give Helm the revision if you have changed values since. An untagged version may [need preparation]($tree/docs/run/upgrade-from-untagged.md#roll-back).
+To [roll back]($tree/docs/run/upgrade.md#roll-back), run one of these. Give Helm the revision if you have changed values since.
 
 ~~~sh
 kubectl apply -f previous.json
