@@ -5,6 +5,7 @@ import (
 	"fmt"
 	"io"
 	"net/netip"
+	"os"
 	"regexp"
 	"strings"
 	"sync"
@@ -323,6 +324,28 @@ func TestWatchRepairsDrift(t *testing.T) {
 		h.converge(engine)
 		h.ip(drift[0])
 		h.shows(drift[1], drift[2])
+	}
+}
+
+func TestChangedRoutesAreRepaired(t *testing.T) {
+	h := newHost(t)
+	engine, _ := h.run(tunnel(t, 7), member(2))
+	const show = "route show 10.1.2.0/24"
+	for _, settings := range []string{"dev eth0", "dev mynet0 mtu 600", "dev mynet0 advmss 500"} {
+		h.converge(engine)
+		want := h.ip(show)
+		h.ip("route change " + strings.Replace(want, "dev mynet0", settings, 1))
+		h.eventually(func(c *assert.CollectT) { assert.Equal(c, want, h.ip(show)) })
+	}
+}
+
+func TestForwardingIsTurnedOnAgain(t *testing.T) {
+	h := newHost(t)
+	engine, _ := h.run(gateways(t), member(2))
+	for range 3 { // a round for the backend's own events may repair the first
+		h.converge(engine)
+		require.NoError(t, h.ns.Do(func() error { return os.WriteFile("/proc/sys/net/ipv4/ip_forward", []byte("0"), 0) }))
+		h.shows("-4 netconf show dev eth0", "forwarding on")
 	}
 }
 

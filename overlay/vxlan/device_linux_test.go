@@ -9,6 +9,9 @@ import (
 	"github.com/stretchr/testify/assert"
 	"github.com/stretchr/testify/require"
 
+	"golang.org/x/sys/unix"
+
+	"github.com/cnikit/cnikit/cni/cnitest"
 	"github.com/cnikit/cnikit/overlay/vxlan"
 	"github.com/cnikit/cnikit/reconcile"
 )
@@ -159,6 +162,10 @@ func TestDeviceOfOursWithOtherSettingsIsPutRight(t *testing.T) {
 		"external":     "external dstport 4789 dev eth0",
 		"no local":     "id 5000 dstport 4789 dev eth0",
 		"no underlay":  "id 5000 dstport 4789 local 192.0.2.1",
+		"group policy": "id 5000 dstport 4789 local 192.0.2.1 dev eth0 gbp",
+		"an FDB limit": "id 5000 dstport 4789 local 192.0.2.1 dev eth0 maxaddress 1",
+		"in a bridge": "id 5000 dstport 4789 local 192.0.2.1 dev eth0; " +
+			"ip link add other type bridge; ip link set cnikit.5000 master other",
 	} {
 		t.Run(name, func(t *testing.T) {
 			f := newFabric(t, 2)
@@ -166,10 +173,49 @@ func TestDeviceOfOursWithOtherSettingsIsPutRight(t *testing.T) {
 			n.Run("ip link add cnikit.5000 type vxlan " + settings)
 			n.IP(`link set cnikit.5000 alias "cnikit vxlan cnikit.5000"`)
 			f.start(vxlan.Config{})
+
+			require.NotRegexp(t, "master|gbp|maxaddr", n.Run("ip -details link show cnikit.5000"))
 			allReach(f.nodes...)
 			assert.Contains(t, n.state(), "vni 5000 port 4789 dev eth0 local 192.0.2.1")
+
+			acceptRA, err := n.Conn.Sysctl("net/ipv6/conf/cnikit.5000/accept_ra")
+			require.NoError(t, err)
+			assert.Equal(t, "0", acceptRA)
 		})
 	}
+}
+
+func TestChecksumOffloadIsTurnedOffOnAnExistingDevice(t *testing.T) {
+	f := newFabric(t, 1)
+	n := f.nodes[0]
+	f.start(vxlan.Config{})
+	offloads := func() bool {
+		on, err := n.Conn.ChecksumOffload("cnikit.5000")
+		require.NoError(t, err)
+		return on
+	}
+	require.True(t, offloads())
+
+	n.restart(vxlan.Config{SkipChecksumOffload: true}, topology(n, n))
+	n.settled()
+	assert.False(t, offloads())
+}
+
+// An unprivileged container has such a mount.
+func TestNoLinkLocalAddressWithReadOnlySysctls(t *testing.T) {
+	if !cnitest.OwnMounts(t) {
+		return
+	}
+	f := newFabric(t, 1)
+	n := f.nodes[0]
+	require.NoError(t, unix.Mount("/proc/sys", "/proc/sys", "", unix.MS_BIND, ""))
+	require.NoError(t, unix.Mount("", "/proc/sys", "",
+		unix.MS_REMOUNT|unix.MS_BIND|unix.MS_RDONLY|unix.MS_NOSUID|unix.MS_NODEV|unix.MS_NOEXEC, ""))
+
+	n.start(vxlan.Config{})
+	f.setNodes(n)
+	n.eventually("the device is up", func() bool { return strings.Contains(n.IP("link show up"), "cnikit.5000") })
+	assert.Contains(t, n.Run("ip -details link show cnikit.5000"), "addrgenmode none")
 }
 
 func TestSkipForwarding(t *testing.T) {

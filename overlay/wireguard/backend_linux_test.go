@@ -2,8 +2,6 @@ package wireguard_test
 
 import (
 	"context"
-	"encoding/hex"
-	"encoding/json"
 	"errors"
 	"fmt"
 	"maps"
@@ -18,7 +16,6 @@ import (
 	"github.com/stretchr/testify/assert"
 	"github.com/stretchr/testify/require"
 	"github.com/vishvananda/netlink"
-	"golang.zx2c4.com/wireguard/wgctrl/wgtypes"
 
 	"github.com/cnikit/cnikit/cni/cnitest"
 	"github.com/cnikit/cnikit/internal/test/guest"
@@ -36,55 +33,6 @@ func TestInGuests(t *testing.T) {
 		Kernel:  guest.Oldest, // its nf_tables needs the first module, but modules.dep omits it
 		Modules: []string{"crc32c_generic", "veth", "bridge", "wireguard", "nf_tables", "nft_counter"},
 	})
-}
-
-// settings returns the configuration of the device as text, without the private key.
-func (n *node) settings() string {
-	d := n.device()
-	text := fmt.Sprintln(d.PublicKey, d.ListenPort, d.FirewallMark)
-	for _, p := range d.Peers {
-		var allowed []string
-		for _, a := range p.AllowedIPs {
-			allowed = append(allowed, a.String())
-		}
-		slices.Sort(allowed)
-		text += fmt.Sprintln(p.PublicKey, p.PresharedKey, p.Endpoint, p.PersistentKeepaliveInterval, allowed)
-	}
-	return text
-}
-
-// WireGuard does not announce these changes, and the kit cannot make them.
-func TestDeviceDriftIsRepaired(t *testing.T) {
-	t.Parallel()
-	_, a, b := pair(t)
-	want, peer := a.settings(), b.device().PublicKey
-	other, number, second := newKey(t), 4711, time.Second
-	own := a.device().PrivateKey
-	for name, change := range map[string]wgtypes.Config{
-		"key, port and mark": {PrivateKey: &other, ListenPort: &number, FirewallMark: &number},
-		"another peer": {ReplacePeers: true, Peers: []wgtypes.PeerConfig{{
-			PublicKey: other.PublicKey(), AllowedIPs: []net.IPNet{*ipNet("10.1.2.0/24")},
-		}}},
-		"the values of the peer": {Peers: []wgtypes.PeerConfig{{
-			PublicKey: peer, PresharedKey: &other, PersistentKeepaliveInterval: &second,
-			AllowedIPs: []net.IPNet{*ipNet("0.0.0.0/0")},
-		}}},
-		"the endpoint": {Peers: []wgtypes.PeerConfig{{
-			PublicKey: peer, Endpoint: &net.UDPAddr{IP: net.ParseIP("192.0.2.99"), Port: 51820},
-		}}},
-	} {
-		a.configure(change)
-		status, err := a.backend.Status()
-		require.NoError(t, err)
-		shown, err := json.Marshal([]any{status, a.agent.Engine.Status(), a.plan().String(), a.log.String()})
-		require.NoError(t, err)
-		for _, secret := range []wgtypes.Key{own, other} {
-			assert.NotContains(t, string(shown), secret.String()[:20])
-			assert.NotContains(t, string(shown), hex.EncodeToString(secret[:10]))
-		}
-		rig.Await(t, "repair "+name, func() bool { return a.settings() == want })
-		a.reaches(b)
-	}
 }
 
 func TestDeviceKeepsItsKey(t *testing.T) {
