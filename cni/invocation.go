@@ -151,7 +151,9 @@ func guardNetNS(inv Invocation, allowOwn bool) (NetNS, error) {
 		ns.Gone = true
 		return ns, nil
 	}
-	if ns.Path == names.NoNetNS { // it cannot lead to a wrong namespace
+
+	// These cannot lead to a wrong namespace. Programs that only want an IP address pass /dev/null.
+	if ns.Path == names.NoNetNS || (allowOwn && ns.Path == "/dev/null") {
 		ns.Gone = inv.Command == CommandDel
 		return ns, nil
 	}

@@ -47,6 +47,7 @@ func TestNetNSGuard(t *testing.T) {
 		"a namespace of another kind": {"/proc/self/ns/mnt", "is not a network namespace; pass the path of one"},
 		"a plain file":                {file, "is not a network namespace; pass the path of one"},
 		"a FIFO":                      {fifo, "is not a network namespace"},
+		"the null device":             {"/dev/null", "is not a network namespace"},
 		"a directory":                 {dir, "is not a network namespace"},
 		"a missing path":              {filepath.Join(dir, "gone"), "does not exist; create the namespace before the ADD"},
 		"a missing process":           {"/proc/4194305/ns/net", "does not exist"},
@@ -82,7 +83,7 @@ func TestNetNSGuard(t *testing.T) {
 			}
 		})
 	}
-	t.Run("AllowHostNetNS/covers the own one only", func(t *testing.T) {
+	t.Run("AllowHostNetNS/covers the own one, and no plain file", func(t *testing.T) {
 		p, calls := guarded()
 		p.AllowHostNetNS = true
 		for _, command := range []string{"ADD", "CHECK", "DEL"} {
@@ -90,6 +91,14 @@ func TestNetNSGuard(t *testing.T) {
 		}
 		assert.Equal(t, []cni.NetNS{{Path: ownNetNS}, {Path: ownNetNS}, {Path: ownNetNS}}, *calls)
 		run(p, environment("ADD", "CNI_NETNS="+file), network("1.0.0")).failed(t)
+	})
+	t.Run("AllowHostNetNS/covers the null device", func(t *testing.T) {
+		p, calls := guarded()
+		p.AllowHostNetNS = true
+		for _, command := range []string{"ADD", "CHECK", "DEL"} {
+			assert.Zero(t, run(p, environment(command, "CNI_NETNS=/dev/null"), network("1.0.0")).code)
+		}
+		assert.Equal(t, []cni.NetNS{{Path: "/dev/null"}, {Path: "/dev/null"}, {Path: "/dev/null", Gone: true}}, *calls)
 	})
 	t.Run("a loop of links is not known to be gone", func(t *testing.T) {
 		loop := filepath.Join(dir, "loop")
