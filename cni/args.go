@@ -36,6 +36,16 @@ func ParseArgs(s string) (Args, error) {
 	return args, nil
 }
 
+// salvageArgs returns the pieces that are KEY=value, and drops the others.
+func salvageArgs(s string) (args Args) {
+	for piece := range strings.SplitSeq(s, ";") {
+		if parsed, err := ParseArgs(piece); err == nil {
+			args = append(args, parsed...)
+		}
+	}
+	return args
+}
+
 // Get returns the first value of key.
 func (a Args) Get(key string) (string, bool) {
 	for _, arg := range a {
@@ -102,14 +112,7 @@ func (r *Request[C]) Pod() Pod {
 // so IgnoreUnknown is always 1. Pieces that are not KEY=value are dropped, because
 // containernetworking/cni rejects them even on DEL, including the empty piece after a trailing semicolon.
 func delegateArgs(given string) string {
-	var args Args
-	for piece := range strings.SplitSeq(given, ";") {
-		if parsed, err := ParseArgs(piece); err == nil {
-			args = append(args, parsed...)
-		}
-	}
-
-	args = slices.DeleteFunc(args, func(a Arg) bool { return a.Key == ignoreUnknown })
+	args := slices.DeleteFunc(salvageArgs(given), func(a Arg) bool { return a.Key == ignoreUnknown })
 	if len(args) == 0 {
 		return ""
 	}

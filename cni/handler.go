@@ -94,7 +94,8 @@ func (h handler[C]) request(inv Invocation) (*Request[C], error) {
 		Log: log, inv: inv, delegates: h.plugin.Delegates,
 	}
 	if r.Args, err = ParseArgs(inv.Args); err != nil {
-		r.Log.Warn("CNI_ARGS is ignored", "error", err) // for ADD and CHECK, Validate has already failed
+		r.Log.Warn("a part of CNI_ARGS is ignored", "error", err) // for ADD and CHECK, Validate has already failed
+		r.Args = salvageArgs(inv.Args)                            // DEL may find its record by the pod's name
 	}
 	r.noValidList = inv.Command == CommandGC && !e.hasValidList
 

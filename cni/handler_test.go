@@ -165,10 +165,11 @@ func TestHandlerCleansUpWithReadableKeys(t *testing.T) {
 			p := testPlugin()
 			p.Del = func(_ context.Context, r *request) error { got = r; return nil }
 			p.GC = p.Del
-			a := run(p, environment(command, "CNI_ARGS=x"), stdin)
+			a := run(p, environment(command, "CNI_ARGS=x;A=1"), stdin)
 			a.succeeded(t, "")
 			assert.Equal(t, testConfig{Bridge: "a/b", IPAM: testIPAM{Type: "i"}}, got.Config)
 			assert.Contains(t, a.stderr, "CNI_ARGS is ignored")
+			assert.Equal(t, cni.Args{{Key: "A", Value: "1"}}, got.Args)
 			assert.Nil(t, got.PrevResult)
 			assert.Contains(t, a.stderr, "key=mtu")
 			assert.NotContains(t, a.stderr, "key=bridge", "it decodes")
