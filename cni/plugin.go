@@ -40,6 +40,7 @@ type Plugin[C any] struct {
 	// after CodeIO, CodeInternal, a code of the plugin's own or a missing delegate, and not at
 	// all after other errors. It stops when the context ends. The runtime gets the last error,
 	// without "not found" and "no such file or directory", which containerd takes for success.
+	// Package fromskel has other rules for skel callbacks.
 	Del func(context.Context, *Request[C]) error
 
 	Check  func(context.Context, *Request[C]) error
@@ -52,10 +53,13 @@ type Plugin[C any] struct {
 	// a configuration that two runtimes use needs "disableGC": true.
 	GC func(context.Context, *Request[C]) error
 
-	Versions       []string      // of the specification; default SupportedVersions
-	Timeout        time.Duration // of one call, without its undo steps; 0: no limit
-	Delegates      Executor      // finds delegates; default Exec{}
-	AllowHostNetNS bool          // serve requests for the plugin's own namespace; cnitest.Invoke works without it
+	Versions  []string      // of the specification; default SupportedVersions
+	Timeout   time.Duration // of one call, without its undo steps; 0: no limit
+	Delegates Executor      // finds delegates; default Exec{}
+
+	// AllowHostNetNS serves requests for the plugin's own namespace, and for /dev/null, which callers that only want
+	// an IP address pass to an IPAM plugin. cnitest.Invoke works without it.
+	AllowHostNetNS bool
 
 	// Log returns the log file of a request, in addition to standard error; default: no
 	// file. It gets the configuration as far as it decodes, which may be invalid. The

@@ -17,6 +17,7 @@ import (
 	"syscall"
 	"time"
 
+	"github.com/cnikit/cnikit/internal/callbacks"
 	"github.com/cnikit/cnikit/internal/document"
 	"github.com/cnikit/cnikit/internal/wait"
 )
@@ -45,7 +46,7 @@ func Main(h Handler) {
 	}
 
 	p := Process{Env: withPath(os.Environ(), os.Args[0]), Stdin: os.Stdin, Stdout: stdout, Stderr: os.Stderr}
-	code := p.Run(ctx, retryDel{h})
+	code := p.Run(callbacks.WithHistory(ctx), retryDel{h})
 	os.Exit(code)
 }
 
@@ -145,7 +146,7 @@ func (p Process) Run(ctx context.Context, h Handler) int {
 
 	doc, err := p.serve(ctx, h, &inv)
 	if err != nil {
-		failed := errorForRuntime(err, inv)
+		failed := errorForRuntime(ctx, err, inv)
 		if asksForDescription(inv) && failed.Code == CodeInvalidEnvironment && failed.Details != "" {
 			fmt.Fprintln(p.Stderr, failed.Details)
 			return 0
@@ -178,11 +179,12 @@ func asksForDescription(inv Invocation) bool {
 
 // errorForRuntime converts err to the form that the runtime expects, which most errors
 // already have. It rewords a DEL error, even one from a delegate, so that the runtime does
-// not mistake it for success.
-func errorForRuntime(err error, inv Invocation) *Error {
+// not mistake it for success. A skel callback may rely on that mistake, and its pods could
+// never be deleted without it, so its error stays as it is.
+func errorForRuntime(ctx context.Context, err error, inv Invocation) *Error {
 	e := AsError(err)
 	e = e.report(cmp.Or(e.CNIVersion, peekVersion(inv.Config, newestVersion())))
-	if inv.Command == CommandDel {
+	if inv.Command == CommandDel && !callbacks.HistoryOf(ctx).DelFailed {
 		e.Msg, e.Details = rewordDelError(e.Msg), rewordDelError(e.Details)
 	}
 	return e
@@ -204,7 +206,7 @@ func (p Process) withDefaults() Process {
 // serve reads Stdin into inv.Config, calls the handler, and checks that its answer is fit for standard output.
 func (p Process) serve(ctx context.Context, h Handler, inv *Invocation) (doc []byte, err error) {
 	if inv.Command != "" {
-		if inv.Config, err = readAll(ctx, p.Stdin); err != nil {
+		if inv.Config, err = readRequest(ctx, inv.Command, p.Stdin); err != nil {
 			return nil, err
 		}
 		inv.Config, _ = document.Parse(inv.Config) // the handler reports parse errors
@@ -239,6 +241,25 @@ func checkDocument(doc []byte, command Command) error {
 
 // maxInput is the limit for standard input, in bytes. A GC request of this size lists more than 50,000 attachments.
 const maxInput = 16 << 20
+
+// versionRequestTime is how long VERSION waits for its request. People and scripts send none, and leave the stream open.
+const versionRequestTime = 2 * time.Second
+
+// readRequest reads standard input, which is optional for VERSION.
+func readRequest(ctx context.Context, command Command, stdin io.Reader) ([]byte, error) {
+	if command != CommandVersion {
+		return readAll(ctx, stdin)
+	}
+
+	limited, cancel := context.WithTimeout(ctx, versionRequestTime)
+	defer cancel()
+
+	request, err := readAll(limited, stdin)
+	if errors.Is(err, context.DeadlineExceeded) && ctx.Err() == nil {
+		return nil, nil
+	}
+	return request, err
+}
 
 // readAll reads a stream to its end, or until the context ends, because a runtime may
 // never close the stream.
@@ -314,8 +335,8 @@ func (p retryDel) Handle(ctx context.Context, inv Invocation) ([]byte, error) {
 	for pause := delFirstPause; ; pause = min(2*pause, delMaxPause) {
 		started := time.Now()
 		out, err := p.Handler.Handle(ctx, inv)
-		if err == nil {
-			return out, nil
+		if err == nil || callbacks.HistoryOf(ctx).DelFailed {
+			return out, err
 		}
 
 		// Wait at least as long as the attempt took. This ends the retries after a long attempt, for example

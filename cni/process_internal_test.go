@@ -4,6 +4,8 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"io"
+	"strings"
 	"syscall"
 	"testing"
 	"testing/synctest"
@@ -84,6 +86,22 @@ func TestDelIsTriedAgain(t *testing.T) {
 			assert.Equal(t, busy, err)
 			assert.Equal(t, 2*time.Second, time.Since(began))
 		})
+	})
+}
+
+// skel never reads the request of VERSION, so scripts leave standard input open.
+func TestVersionWithoutARequest(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		stdin, open := io.Pipe()
+		defer open.Close()
+
+		var stdout strings.Builder
+		p := Process{Env: []string{"CNI_COMMAND=VERSION"}, Stdin: stdin, Stdout: &stdout}
+		assert.Zero(t, p.Run(t.Context(), Plugin[struct{}]{
+			Add: func(context.Context, *Request[struct{}]) (*Result, error) { return &Result{}, nil },
+			Del: NoState[struct{}], Check: NoState[struct{}], Status: Ready[struct{}], GC: NoState[struct{}],
+		}.Handler()))
+		assert.Contains(t, stdout.String(), "supportedVersions")
 	})
 }
 

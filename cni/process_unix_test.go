@@ -223,7 +223,7 @@ func TestImporterDependencies(t *testing.T) {
 		name = strings.TrimPrefix(name, "github.com/cnikit/cnikit/")
 		assert.Truef(t, slices.Contains([]string{
 			"command-line-arguments", "cni", "internal/document", "internal/names", "internal/ordered",
-			"internal/inet", "internal/wait", "internal/flock", // these need only the standard library
+			"internal/inet", "internal/wait", "internal/flock", "internal/callbacks", // these need only the standard library
 		}, name) ||
 			strings.HasPrefix(name, "github.com/containernetworking/cni/pkg/"), "%s", name)
 	}

@@ -263,8 +263,8 @@ func commandClasses() []class {
 		func(c testCase, _, _ outcome) bool { return c.command == "" || c.command == "(empty)" },
 	}, {
 		"VERSION reads its request",
-		"The answer echoes the request's `cniVersion`, and a malformed request is an error. skel always answers " +
-			"1.1.0.",
+		"The answer echoes the request's `cniVersion`, and a malformed request is an error. It waits up to two " +
+			"seconds for one. skel always answers 1.1.0.",
 		func(c testCase, _, _ outcome) bool { return c.command == "VERSION" },
 	}, {
 		"A command that does not exist",
@@ -287,7 +287,8 @@ func environmentClasses() []class {
 		func(c testCase, _, _ outcome) bool { return c.is(netNS, "the host's") && !c.is(override, "set") },
 	}, {
 		"A path that is not a namespace",
-		"ADD and CHECK fail (4), and DEL gets an empty `Netns`. skel leaves this to the callback.",
+		"ADD and CHECK fail (4), but accept `/dev/null` with `AllowHostNetNS`. A DEL callback gets a missing path as " +
+			"with skel, and an empty `Netns` for a leftover plain file. skel leaves this to the callback.",
 		when(netNS, "missing", "a file"),
 	}, {
 		"Interface names that the kernel cannot make",
@@ -295,7 +296,7 @@ func environmentClasses() []class {
 		func(c testCase, _, _ outcome) bool { return c.command == "ADD" && c.is(ifName, "reserved") },
 	}, {
 		"CNI_ARGS that do not parse",
-		"An error (4), except that DEL continues without them. skel leaves this to the callback.",
+		"An error (4), except that DEL continues with the pieces that do. skel leaves this to the callback.",
 		when(arguments, "unparsable"),
 	}, {
 		"CNI_ARGS with empty pieces",
@@ -335,13 +336,14 @@ func configurationClasses() []class {
 	}, {
 		"GC without a list of valid attachments",
 		"Rejected (7), because every attachment would look stale. `null`, which libcni sends for unused " +
-			"networks, succeeds and removes nothing. skel passes both to the callback.",
+			"networks, succeeds and leaves the cleanup to the next GC with a list. skel passes both to the callback.",
 		func(c testCase, _, _ outcome) bool {
 			return c.command == "GC" && c.is("stdin", "without attachments", "with null for attachments", "with two nulls")
 		},
 	}, {
 		"A prevResult that cannot be read",
-		"ADD and CHECK fail (6), even if the callback never reads it. Other commands continue without it.",
+		"ADD and CHECK fail (6), even if the callback never reads it. Other commands continue without it, " +
+			"but a callback keeps one that `version.ParsePrevResult` accepts.",
 		when("stdin", "with a bad prevResult", "with a list for prevResult"),
 	}, {
 		"A result without an address, before 0.3.0",
@@ -409,7 +411,7 @@ func answerClasses() []class {
 		when("do", "print another version"),
 	}, {
 		"A callback that ends the process",
-		"Its result is lost, so the runtime treats the ADD as failed and calls DEL.",
+		"What an ADD has printed is lost, so the runtime treats the ADD as failed and calls DEL.",
 		when("do", exits()...),
 	}, {
 		"Codes that are not defined",

@@ -5,6 +5,8 @@ import (
 	"encoding/json"
 	"errors"
 	"fmt"
+	"os"
+	"path/filepath"
 	"slices"
 	"strings"
 
@@ -90,6 +92,16 @@ func mainHalfWay() {
 }
 
 func mainTyped() { cni.Main(searchPlugin().Handler()) }
+
+// viaCnikit stands in for a callback in existing tests.
+func viaCnikit(command cni.Command, args *skel.CmdArgs) error {
+	out, err := searchPlugin().Handler().Handle(context.Background(), cni.Invocation{
+		Command: command, ContainerID: args.ContainerID, NetNS: args.Netns, IfName: args.IfName, Args: args.Args,
+		Path: filepath.SplitList(os.Getenv("CNI_PATH")), Env: os.Environ(), Config: args.StdinData,
+	})
+	os.Stdout.Write(out)
+	return err
+}
 
 // searchConfig is the configuration: the plugin's own keys. The keys of the specification
 // are in the request.

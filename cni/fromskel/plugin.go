@@ -16,10 +16,12 @@ import (
 	"github.com/containernetworking/cni/pkg/version"
 
 	"github.com/cnikit/cnikit/cni"
+	"github.com/cnikit/cnikit/internal/callbacks"
 )
 
 // Main replaces skel.PluginMainFuncs, running the callbacks through [Plugin]. It is the
-// whole main function of a program: it serves one call and exits.
+// whole main function of a program: it serves one call and exits. Unlike skel, it never
+// returns, so the deferred calls of its caller do not run.
 func Main(funcs skel.CNIFuncs, versions version.PluginInfo, about string) {
 	cni.Main(Plugin[struct{}](funcs, versions, about).Handler())
 }
@@ -44,7 +46,7 @@ func Plugin[C any](funcs skel.CNIFuncs, versions version.PluginInfo, about strin
 	p := cni.Plugin[C]{
 		Type:           filepath.Base(os.Args[0]),
 		About:          about,
-		Del:            wrapCallback[C](funcs.Del, supported),
+		Del:            wrapDel[C](funcs.Del, supported),
 		Check:          wrapCallback[C](funcs.Check, supported),
 		Status:         wrapCallback[C](funcs.Status, supported),
 		GC:             wrapCallback[C](funcs.GC, supported),
@@ -54,7 +56,7 @@ func Plugin[C any](funcs skel.CNIFuncs, versions version.PluginInfo, about strin
 
 	if funcs.Add != nil {
 		p.Add = func(ctx context.Context, r *cni.Request[C]) (*cni.Result, error) {
-			return add(ctx, r, callOf(r, supported), funcs)
+			return add(ctx, r, callOf(ctx, r, supported), funcs)
 		}
 	}
 	return p
@@ -69,7 +71,7 @@ func wrapCallback[C any](fn callback, supported []string) func(context.Context, 
 		return nil
 	}
 	return func(ctx context.Context, r *cni.Request[C]) error {
-		return withCallbackLock(ctx, func() error { return run(callOf(r, supported), fn) })
+		return withCallbackLock(ctx, func() error { return run(callOf(ctx, r, supported), fn) })
 	}
 }
 
@@ -77,6 +79,7 @@ func wrapCallback[C any](fn callback, supported []string) func(context.Context, 
 func add[C any](ctx context.Context, r *cni.Request[C], c call, funcs skel.CNIFuncs) (*cni.Result, error) {
 	var printed []byte
 	err := withCallbackLock(ctx, func() (err error) {
+		c.history.Deleted = nil // there is something to delete again
 		printed, err = captureStdout(func() error { return run(c, funcs.Add) })
 		return err
 	})
@@ -138,10 +141,11 @@ func overridden(value string) bool { return value == "1" || strings.ToUpper(valu
 type call struct {
 	command cni.Command
 	args    skel.CmdArgs
+	history *callbacks.History
 }
 
 // callOf converts a request to skel's arguments. supported lists the versions that the callbacks support.
-func callOf[C any](r *cni.Request[C], supported []string) call {
+func callOf[C any](ctx context.Context, r *cni.Request[C], supported []string) call {
 	args := skel.CmdArgs{
 		ContainerID:   r.ContainerID,
 		Netns:         r.NetNS.Path,
@@ -154,7 +158,7 @@ func callOf[C any](r *cni.Request[C], supported []string) call {
 	if r.NetNS.Gone {
 		args.Netns = ""
 	}
-	return call{r.Command, args}
+	return call{r.Command, args, callbacks.HistoryOf(ctx)}
 }
 
 // callbackLock is held while a callback runs. It guards standard output and the environment of
@@ -202,6 +206,9 @@ func run(c call, fn callback) error {
 		defer os.Setenv(v.key, before) //nolint:errcheck // it stood there before
 	}
 
+	recordLocks := handOverLocks(c.history)
+	defer recordLocks()
+
 	args := c.args
 	return convertError(fn(&args))
 }
@@ -224,10 +231,10 @@ func stdinFor[C any](r *cni.Request[C], supported []string) []byte {
 
 	if raw := members["prevResult"]; raw != nil && string(raw) != "null" {
 		switch {
-		case r.PrevResult == nil:
+		case r.PrevResult == nil && !skelReads(raw, version):
 			delete(members, "prevResult")
 			changed = true
-		case r.PrevResult.CNIVersion != version:
+		case r.PrevResult != nil && r.PrevResult.CNIVersion != version:
 			converted, err := r.PrevResult.Encode(version)
 			if err != nil {
 				r.Log.Warn("prevResult is passed on unchanged", "error", err)
@@ -246,6 +253,13 @@ func stdinFor[C any](r *cni.Request[C], supported []string) []byte {
 		return r.RawConfig
 	}
 	return config
+}
+
+// skelReads reports whether version.ParsePrevResult accepts a prevResult. It is more lenient than package cni, for
+// example about an interface index, and a DEL callback may need the rest to clean up.
+func skelReads(prevResult json.RawMessage, cniVersion string) bool {
+	conf := types.NetConf{CNIVersion: cniVersion}
+	return json.Unmarshal(prevResult, &conf.RawPrevResult) == nil && version.ParsePrevResult(&conf) == nil
 }
 
 func newest(supported []string) string {

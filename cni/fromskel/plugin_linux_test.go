@@ -74,6 +74,28 @@ func stages() map[string]func() {
 	}
 }
 
+// The guide's function prints what the callback printed, and adds the handler's checks.
+func TestExistingTestsReachTheHandler(t *testing.T) {
+	testenv.NetAdmin(t)
+	const prev = `"prevResult":{"cniVersion":"1.0.0","ips":[{"address":"10.0.0.5/24"}]}`
+	args := &skel.CmdArgs{
+		ContainerID: "dummy", Netns: newWorld(t).namespace, IfName: "eth0",
+		StdinData: []byte(`{"cniVersion":"1.0.0","name":"lan","type":"search","search":["b.example"],` + prev + `}`),
+	}
+
+	printed := stdout(t)
+	require.NoError(t, searchAdd(args))
+	want := printed()
+
+	printed = stdout(t)
+	require.NoError(t, viaCnikit("ADD", args))
+	require.NoError(t, viaCnikit("DEL", args))
+	assert.JSONEq(t, want, printed())
+
+	args.Netns = "/proc/self/ns/net"
+	assert.ErrorContains(t, viaCnikit("ADD", args), "the plugin itself runs in")
+}
+
 // Each stage of the migration is a plugin with the same behavior.
 func TestMigration(t *testing.T) {
 	testenv.NetAdmin(t)

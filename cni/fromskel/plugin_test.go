@@ -138,6 +138,10 @@ func TestStdinOfCallback(t *testing.T) {
 			`{"cniVersion":"1.0.0","name":"lan","type":"t","x":9007199254740993}`,
 		},
 		{
+			"a prevResult that only the callback can read", "DEL",
+			head + `,"prevResult":{"cniVersion":"1.0.0","ips":[{"address":"10.0.0.5/24","interface":-1}]}` + tail, "",
+		},
+		{
 			"a version that the callback does not speak", "DEL",
 			`{"cniVersion":"9.9.9","name":"lan","type":"t","prevResult":{"cniVersion":"9.9.9",` + ip + `}}`,
 			`{"cniVersion":"1.1.0","name":"lan","prevResult":{"cniVersion":"1.1.0",` + ip + `},"type":"t"}`,
@@ -249,25 +253,6 @@ func TestErrorsKeepTheirText(t *testing.T) {
 			var theirs *types.Error
 			assert.ErrorAs(t, err, &theirs)
 		})
-	}
-}
-
-// A callback of DEL does not get a namespace that it must not enter.
-func TestNetnsThatIsGone(t *testing.T) {
-	for _, netns := range []string{"/nowhere", "/proc/self/ns/net", ""} {
-		ran := false
-		f := funcs()
-		f.Del = func(args *skel.CmdArgs) error {
-			ran = args.Netns == "" && os.Getenv("CNI_NETNS") == ""
-			return nil
-		}
-		p := plugin(f)
-		p.AllowHostNetNS = false
-		inv := invocation("DEL", plainConfig)
-		inv.NetNS = netns
-		_, err := p.Handler().Handle(context.Background(), inv)
-		require.NoError(t, err)
-		assert.True(t, ran, netns)
 	}
 }
 

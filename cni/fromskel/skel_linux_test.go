@@ -235,7 +235,7 @@ const (
 
 func sides() []side { return []side{sideSkel, sideAdapted, sideTyped} }
 
-// TestMain makes the test binary an executable of each side, and of each stage of the migration,
+// TestMain makes the test binary an executable of each side, each stage of the migration and two more plugins,
 // depending on the name under which it is executed.
 func TestMain(m *testing.M) {
 	switch side(filepath.Base(os.Args[0])) {
@@ -245,6 +245,10 @@ func TestMain(m *testing.M) {
 		fromskel.Main(subjectFuncs(), version.All, "about")
 	case sideTyped:
 		cni.Main(typedSubject().Handler())
+	case "device":
+		mainDevice()
+	case "locked":
+		mainLocked()
 	default:
 		if stage, ok := stages()[filepath.Base(os.Args[0])]; ok {
 			stage()
