@@ -24,7 +24,7 @@ func addCreates(p *caseEnv) {
 }
 
 // addUp checks that ADD leaves the container's interface up, and takes no interface from the host unless the
-// configuration names it.
+// configuration names it, or it is the network's device.
 func addUp(p *caseEnv) {
 	a := p.container()
 	p.prepare(a)
@@ -41,7 +41,8 @@ func addUp(p *caseEnv) {
 	}
 
 	for _, name := range host.linksNotIn(p.inventory(p.node)) {
-		if !strings.Contains(string(p.config.encode()), strconv.Quote(name)) {
+		itsDevice := name != uplink && p.borrowed(a)[name] != nil
+		if !itsDevice && !strings.Contains(string(p.config.encode()), strconv.Quote(name)) {
 			p.fault("ADD removes the host's own interface %s, which the configuration does not mention", name)
 		}
 	}
@@ -118,7 +119,7 @@ func (p *caseEnv) pingWithRetries(from *Namespace, ping Ping) (err error) {
 }
 
 func addExisting(p *caseEnv) {
-	p.attached()
+	p.bystander()
 	a := p.container()
 	p.inside(a, func(c *nl.Conn) error { return c.AddLink(veth(a.ifname, "peer")) })
 	p.prepare(a)
@@ -144,7 +145,7 @@ func addRepeated(p *caseEnv) {
 		return
 	}
 	// Blame the second ADD only if CHECK works for a fresh attachment.
-	if got := p.check(&first); !got.succeeded() && p.check(p.attached()).succeeded() {
+	if got := p.check(&first); !got.succeeded() && p.usualCheckWorks() {
 		p.broken("after a second ADD, CHECK of the first attachment: %s", got)
 	}
 }
@@ -191,7 +192,7 @@ func addSecond(p *caseEnv) {
 // lateFailure makes an ADD fail after its delegate has succeeded, and returns the state before that ADD.
 func (p *caseEnv) lateFailure() (bystander, a *attachment, before State, got reply) {
 	p.needDelegate(nil)
-	bystander = p.attached()
+	bystander = p.bystander()
 
 	p.scriptLateFailure()
 	a = p.container()
@@ -292,7 +293,7 @@ func chainingBehind(p *caseEnv) {
 	delete(a.previous, "routes")
 
 	if got := p.add(a); !got.succeeded() || a.parsed == nil {
-		p.attached() // skips the case if the usual ADD fails, too
+		p.needUsualAdd()
 		p.broken("ADD with the prevResult of a plugin that created net0: %s", got)
 	}
 	p.keepsPrevious(a)

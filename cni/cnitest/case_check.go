@@ -30,6 +30,12 @@ func (p *caseEnv) checked() *attachment {
 	return a
 }
 
+// usualCheckWorks reports whether CHECK succeeds for a fresh attachment.
+func (p *caseEnv) usualCheckWorks() (works bool) {
+	p.apart(func(q *caseEnv) { works = q.check(q.attached()).succeeded() })
+	return works
+}
+
 func checkSilent(p *caseEnv) { p.expectSilent(p.check(p.attached())) }
 
 // expectSilent reports a successful call that prints output.
@@ -186,7 +192,7 @@ func (a *attachment) ownResult() *cni.Result {
 
 func checkInterfaceGone(p *caseEnv) {
 	a := p.checked()
-	p.onInterface(a, (*nl.Conn).DelLink)
+	p.removeInterface(a)
 	p.mustNotice(a, a.ifname+" is deleted from the container")
 }
 

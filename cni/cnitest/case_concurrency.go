@@ -177,7 +177,7 @@ func (p *caseEnv) runLifecycle(a *attachment, commands []cni.Command) (got reply
 }
 
 func concurrencyDelOfOne(p *caseEnv) {
-	bystander := p.attached()
+	bystander := p.bystander()
 	a := p.container()
 	p.prepare(a)
 	before := p.snapshot(bystander)

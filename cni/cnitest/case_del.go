@@ -16,16 +16,20 @@ func delSucceeds(p *caseEnv) {
 	}
 }
 
-// baseline attaches a bystander container, so that shared objects such as a bridge exist, and returns the state after
-// that. If the bystander took a link from the node, it is deleted again, because a may need the same link.
+// baseline is like [caseEnv.bystander], and returns the state after that. If the bystander took a link from the node,
+// it is deleted even without Single, because a may need the same link.
 func (p *caseEnv) baseline(a *attachment) (bystander *attachment, before State) {
 	links := p.nodeLinks()
 	bystander = p.attached()
 	current := p.nodeLinks()
-	if moved := slices.DeleteFunc(links, func(line string) bool { return hasLink(current, line) }); len(moved) > 0 {
+	moved := slices.DeleteFunc(links, func(line string) bool { return hasLink(current, line) })
+
+	p.makeRoom(bystander)
+	if len(moved) > 0 && !p.target.Single {
 		p.needSuccess(p.del(bystander))
-		p.needReturned(moved)
 	}
+	p.needReturned(moved)
+	p.needReuse()
 
 	p.prepare(a)
 	return bystander, p.snapshot(bystander, a)
@@ -48,12 +52,21 @@ func hasLink(links State, line string) bool {
 
 // needReturned ends the case unless the node has the moved links again, with their former names and attributes.
 func (p *caseEnv) needReturned(moved State) {
+	if len(moved) == 0 {
+		return
+	}
+
 	diff := p.await(func() string {
 		return moved.Diff(slices.DeleteFunc(p.nodeLinks(), func(line string) bool { return !hasLink(moved, line) }))
 	})
-	if diff != "" {
-		p.skipIfReported(abort{reason: "needs a DEL that returns the link that ADD has moved"}, "del/leaves-nothing")
+	if diff == "" {
+		return
 	}
+
+	if !slices.Contains(p.omitted, afterDelCase) {
+		p.needReuse()
+	}
+	p.skipIfReported(abort{reason: "needs a DEL that returns the link that ADD has moved"}, "del/leaves-nothing")
 	p.mustNotDiffer(diff, "ADD moves a link from the node, but DEL does not restore it (- before, + after)")
 }
 
@@ -121,7 +134,7 @@ func delNoNamespaceLeavesNothing(p *caseEnv) {
 
 // baselineOutside is like baseline, but leaves out a's namespace, which the case is about to remove.
 func (p *caseEnv) baselineOutside(a *attachment) (bystander *attachment, before State) {
-	bystander = p.attached()
+	bystander = p.bystander()
 	a.early = p.snapshot(bystander)
 	p.prepare(a)
 	return bystander, p.snapshot(bystander)
@@ -159,6 +172,6 @@ func delOptional(p *caseEnv) {
 		p.withoutDelegates()
 	}
 	for _, variable := range []string{"CNI_ARGS", "CNI_PATH"} {
-		p.expectOptional(variable, p.request(cni.CommandDel, p.attached()))
+		p.apart(func(q *caseEnv) { q.expectOptional(variable, q.request(cni.CommandDel, q.attached())) })
 	}
 }

@@ -16,14 +16,14 @@ import (
 
 func delegationPath(p *caseEnv) {
 	s := p.scriptDelegate(nil)
-	got := p.add(p.container())
+	got := p.tryAdd()
 	if len(p.calls(s, cni.CommandAdd)) > 0 {
 		return
 	}
 
 	// Move the delegate to the first directory, to tell an incomplete search from a plugin that never calls it.
 	slices.Reverse(p.path[:2])
-	if first := p.add(p.container()); len(p.calls(s, cni.CommandAdd)) == 0 {
+	if first := p.tryAdd(); len(p.calls(s, cni.CommandAdd)) == 0 {
 		p.mayRefuse(first, "a delegate of type "+delegateType)
 		p.broken("the configuration names the delegate %s, and ADD succeeds without calling it: %s", delegateType, first)
 	}
@@ -123,7 +123,7 @@ func delegationStderr(p *caseEnv) {
 		{"fails", p.failureReply()},
 	} {
 		p.scriptDelegate(map[cni.Command]Reply{cni.CommandAdd: c.reply})
-		if got := p.add(p.container()); !strings.Contains(string(got.stderr), strings.TrimSpace(delegateStderr)) {
+		if got := p.tryAdd(); !strings.Contains(string(got.stderr), strings.TrimSpace(delegateStderr)) {
 			p.fault("the delegate %s and writes %q to standard error, but the plugin's standard error is %q",
 				c.ends, delegateStderr, shortened(string(got.stderr)))
 		}
@@ -259,17 +259,12 @@ const (
 // needDelegate is like scriptDelegate, but skips the case if the plugin does not call the delegate.
 func (p *caseEnv) needDelegate(replies map[cni.Command]Reply) *Scripted {
 	s := p.scriptDelegate(addReplies(delegateResult(p.version, nil, trialAddress)))
-	trial := p.container()
-	if got := p.add(trial); len(p.calls(s, cni.CommandAdd)) == 0 {
+	if got := p.tryAdd(); len(p.calls(s, cni.CommandAdd)) == 0 {
 		p.mayRefuse(got, "a delegate of type "+delegateType)
 		if p.target.Profile == ProfileChained {
 			p.skip("ADD does not call the delegate that the configuration names")
 		}
 		p.blocked("needs an ADD that calls the delegate that the configuration names", "delegation/search-path")
-	}
-
-	if p.target.Single {
-		p.needSuccess(p.del(trial))
 	}
 	return p.scriptDelegate(replies)
 }

@@ -32,14 +32,14 @@ func (p *caseEnv) noNamespaces() []noNamespace {
 }
 
 func addWithoutNamespace(p *caseEnv) {
-	p.attached()
+	p.needUsualAdd()
 	for _, no := range p.noNamespaces() {
 		p.expectFailure("ADD when CNI_NETNS "+no.what, p.newAddRequest("CNI_NETNS="+no.path))
 	}
 }
 
 func addWithoutNamespaceLeavesNothing(p *caseEnv) {
-	bystander := p.attached()
+	bystander := p.bystander()
 	for _, no := range p.noNamespaces() {
 		a := p.container()
 		before := p.snapshot(bystander)
@@ -73,7 +73,7 @@ func (p *caseEnv) loseNamespace(no noNamespace) {
 }
 
 func hostNamespace(p *caseEnv) {
-	bystander := p.attached()
+	bystander := p.bystander()
 	a := p.container()
 	a.ifname = "pod0" // the host does not have this name
 	before := p.snapshot(bystander)
@@ -119,7 +119,7 @@ func interfaceRemoved(p *caseEnv) {
 	bystander, before := p.baselineOutside(a)
 	p.needAdd(a)
 
-	p.onInterface(a, (*nl.Conn).DelLink)
+	p.removeInterface(a)
 	p.mustSucceed(p.del(a), "DEL after the interface %s was removed", a.ifname)
 	p.nothingLeftByDEL("the interface was removed, and DEL succeeded", before, a, bystander)
 }
@@ -161,6 +161,7 @@ func hostInterfacesRemoved(p *caseEnv) {
 
 	names := strings.Join(removed, ", ")
 	p.expectSuccess("DEL after "+names+" was removed from the host", p.request(cni.CommandDel, a))
+	p.needReuse()
 	p.expectSuccess("another ADD after "+names+" was removed from the host", p.newAddRequest())
 }
 

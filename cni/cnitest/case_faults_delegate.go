@@ -32,7 +32,7 @@ func (p *caseEnv) wrapDelegate(after string) {
 	// Try a pass-through wrapper first, to see whether the plugin runs it.
 	wrap(`echo "$out"`)
 	p.path = append([]string{dir}, p.target.Path...)
-	p.needSuccess(p.del(p.attached()))
+	p.apart(func(q *caseEnv) { q.needSuccess(q.del(q.attached())) })
 	if _, err := os.Stat(mark); err != nil {
 		p.skip("needs a plugin that executes %s from CNI_PATH; this one does not", delegate)
 	}
@@ -65,7 +65,7 @@ func (p *caseEnv) runUntil(a *attachment, file string) (got reply) {
 }
 
 func delegateMissing(p *caseEnv) {
-	bystander := p.attached()
+	bystander := p.bystander()
 	p.emptyPath()
 	a := p.container()
 	before := p.snapshot(bystander, a)
@@ -117,7 +117,7 @@ func delegateNoisy(p *caseEnv) {
 // delegateEnds returns a case in which the real delegate completes ADD and then fails through the shell command how.
 func delegateEnds(what, how string) func(*caseEnv) {
 	return func(p *caseEnv) {
-		bystander := p.attached()
+		bystander := p.bystander()
 		p.wrapDelegate(how)
 		a := p.container()
 		before := p.snapshot(bystander, a)
@@ -132,7 +132,7 @@ func delegateEnds(what, how string) func(*caseEnv) {
 }
 
 func delegateHangs(p *caseEnv) {
-	bystander := p.attached()
+	bystander := p.bystander()
 	hanging := filepath.Join(p.caseDir, "hanging")
 	p.wrapDelegate(": >'" + hanging + "'; exec sleep 30")
 	a := p.container()

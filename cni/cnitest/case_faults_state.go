@@ -39,30 +39,33 @@ func (p *caseEnv) withMounts(mount func([]string) error, part func()) {
 // stateReadOnly checks that a plugin that needs to write fails cleanly while its state directories are read-only, and
 // recovers once they are writable again.
 func stateReadOnly(p *caseEnv) {
+	p.needReuse()
 	old, a := p.attached(), p.container()
-	p.prepare(a)
 	if len(p.stateFiles()) == 0 {
 		p.skip("ADD leaves no file in %s", strings.Join(p.dirs(), ", "))
 	}
+	p.makeRoom(old)
+	p.prepare(a)
 
 	writes := false
-	p.withMounts(mountReadOnly, func() { writes = p.callsReadOnly(old, a) })
+	p.withMounts(mountReadOnly, func() { writes = p.addReadOnly(old, a) })
 	if !writes {
 		p.needSuccess(p.del(a))
 		return
 	}
+	p.delWritable(a)
 
-	for _, attachment := range []*attachment{old, a} {
-		p.expectSuccess("DEL once the state directories are writable again", p.request(cni.CommandDel, attachment))
-		if names := p.filesRecording(attachment); names != "" {
-			p.fault("the state directories are writable again and DEL succeeded, but files still name the container: %s", names)
-		}
+	if p.target.Single {
+		old = p.attached()
 	}
+	p.withMounts(mountReadOnly, func() { p.delReadOnly(old) })
+	p.delWritable(old)
+
 	p.expectSuccess("ADD once the state directories are writable again", p.newAddRequest())
 }
 
-// callsReadOnly adds one attachment and deletes another. It reports whether the plugin needs to write.
-func (p *caseEnv) callsReadOnly(old, a *attachment) bool {
+// addReadOnly adds an attachment beside an old one. It reports whether the plugin needs to write.
+func (p *caseEnv) addReadOnly(old, a *attachment) bool {
 	before := p.snapshot(old, a)
 	got := p.add(a)
 	p.expectWellFormed("ADD with read-only state directories", got)
@@ -73,13 +76,22 @@ func (p *caseEnv) callsReadOnly(old, a *attachment) bool {
 		p.fault("the state directories are read-only; ADD fails (%s), and the state differs (+ left behind, - removed):\n%s",
 			got, excerpt(diff))
 	}
+	return true
+}
 
-	got = p.del(old)
+func (p *caseEnv) delReadOnly(old *attachment) {
+	got := p.del(old)
 	p.expectWellFormed("DEL with read-only state directories", got)
 	if names := p.filesRecording(old); got.exit == 0 && names != "" {
 		p.fault("the state directories are read-only; DEL claims success, but files still name the container: %s", names)
 	}
-	return true
+}
+
+func (p *caseEnv) delWritable(a *attachment) {
+	p.expectSuccess("DEL once the state directories are writable again", p.request(cni.CommandDel, a))
+	if names := p.filesRecording(a); names != "" {
+		p.fault("the state directories are writable again and DEL succeeded, but files still name the container: %s", names)
+	}
 }
 
 // filesRecording returns the files that mention the container ID, except those of earlier plugins. Logs and databases
@@ -94,13 +106,18 @@ func (p *caseEnv) filesRecording(a *attachment) string {
 		}
 
 		content, _ := os.ReadFile(strings.ReplaceAll(file, Placeholder, p.stateDir())) // filesMentioning could read it
-		return strings.HasSuffix(file, ".log") || bytes.Contains(content, []byte{0}) || !utf8.Valid(content)
+		return isJournal(file, content)
 	})
 	return strings.Join(files, ", ")
 }
 
+// isJournal reports whether a file is a log or a database.
+func isJournal(file string, content []byte) bool {
+	return strings.HasSuffix(file, ".log") || bytes.Contains(content, []byte{0}) || !utf8.Valid(content)
+}
+
 func stateReadOnlyStatus(p *caseEnv) {
-	p.attached()
+	p.bystander()
 	a := p.container()
 	p.prepare(a)
 
@@ -135,9 +152,13 @@ func fillDisks(dirs []string) error {
 
 // stateFull runs all calls with the state directories on a small tmpfs, which it fills and frees again.
 func stateFull(p *caseEnv) {
+	p.needReuse()
 	p.withMounts(mountSmallTmpfs, func() {
 		dirs := p.existingDirs()
-		p.mayRefuse(p.add(p.container()), "a file system of 1 MB") // creates the shared objects
+		first := p.container() // creates the shared objects
+		p.mayRefuse(p.add(first), "a file system of 1 MB")
+		p.makeRoom(first)
+
 		a := p.container()
 		p.prepare(a)
 
@@ -231,7 +252,7 @@ func stateTorn(p *caseEnv) {
 // returns false if there are no more files to try.
 func (p *caseEnv) corruptFile(number int, what string, tear func([]byte) []byte) bool {
 	const maxFiles = 8
-	kept, a := p.attached(), p.container()
+	kept, a := p.bystander(), p.container()
 	p.prepare(a)
 	before := p.stateFiles()
 	p.needAdd(a)
@@ -254,6 +275,15 @@ func (p *caseEnv) corruptFile(number int, what string, tear func([]byte) []byte)
 	p.must(err)
 	p.must(os.WriteFile(files[number], tear(content), 0o600))
 	torn := strings.ReplaceAll(files[number], p.stateDir(), Placeholder) + " is " + what
+
+	if p.target.Single { // kept is deleted, so only crashes count
+		p.occupants.forget() // ADD may well fail after a DEL that could not read the file
+		p.callsWith(torn, a, kept)
+		if now, err := os.ReadFile(files[number]); err == nil && bytes.Equal(now, tear(content)) {
+			p.must(os.WriteFile(files[number], content, 0o600)) // or the device could stay in use for later cases
+		}
+		return true
+	}
 
 	if another := p.callsWith(torn, a, kept); distinctIPs && shareAddress(kept, another) {
 		p.fault("when %s, ADD assigns an IP that another container still uses: %s", torn, another.parsed)
@@ -289,15 +319,20 @@ func (p *caseEnv) callsWith(torn string, a, kept *attachment) (another *attachme
 }
 
 // stateFiles returns the regular files in the plugin's directories.
-func (p *caseEnv) stateFiles() (paths []string) {
-	state, err := fileState(p.dirs())
+func (p *caseEnv) stateFiles() []string {
+	paths, err := regularFiles(p.dirs())
 	p.must(err)
+	return paths
+}
+
+func regularFiles(dirs []string) (paths []string, err error) {
+	state, err := fileState(dirs)
 	for _, line := range state {
 		if strings.Contains(line, " bytes sha256 ") {
 			paths = append(paths, strings.Fields(line)[1])
 		}
 	}
-	return paths
+	return paths, err
 }
 
 // shareAddress reports whether two attachments have an IP in common.

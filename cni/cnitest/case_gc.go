@@ -16,14 +16,21 @@ func gcSucceeds(p *caseEnv) {
 }
 
 func gcSilent(p *caseEnv) {
+	valid := p.bystander()
 	p.attached() // a stale attachment for GC to remove
-	p.expectSilent(p.gc(p.attached()))
+	p.expectSilent(p.gc(valid))
 }
 
 // gcKeepsValid checks that GC takes nothing from the attachments in its list, even when another one is stale.
 func gcKeepsValid(p *caseEnv) {
 	a := p.attached()
 	alone := p.snapshot(a)
+	if p.target.Single {
+		p.needSuccess(p.gc(a))
+		p.mustNotDiffer(p.settledDiff(alone, a), "GC changes the state although the attachment is listed as valid (- removed)")
+		return
+	}
+
 	b := p.attached()
 	before := p.snapshot(a, b)
 
@@ -37,7 +44,7 @@ func gcKeepsValid(p *caseEnv) {
 		return commonLines(p.removedSince(before, a, b), strings.ReplaceAll(alone.Diff(before), "+ ", "- "))
 	})
 	p.mustNotDiffer(gone, "GC with one of two attachments listed as valid removes state from the valid one")
-	if got := p.check(b); b.version >= "0.4.0" && !got.succeeded() && p.check(p.attached()).succeeded() {
+	if got := p.check(b); b.version >= "0.4.0" && !got.succeeded() && p.usualCheckWorks() {
 		p.broken("after GC with one of two attachments in the list, CHECK of the listed one: %s", got)
 	}
 

@@ -45,7 +45,7 @@ func chainingNetworks(p *caseEnv) {
 	case len(found) > 0:
 		p.skipIfReported(abort{reason: found[0].text}, found[0].simpler...)
 	case !accepted:
-		p.attached() // ends the case if the usual ADD fails too
+		p.needUsualAdd()
 		p.skip("the plugin refuses all of these networks")
 	}
 }

@@ -176,14 +176,14 @@ func protocolMissing(p *caseEnv) {
 }
 
 func protocolContainerID(p *caseEnv) {
-	p.attached()
+	p.needUsualAdd()
 	for _, id := range []string{"../victim", "-starts-with-a-dash", "has space", "semi;colon"} {
 		p.expectFailure(fmt.Sprintf("ADD with CNI_CONTAINERID=%q", id), p.newAddRequest("CNI_CONTAINERID="+id))
 	}
 }
 
 func protocolNetworkName(p *caseEnv) {
-	p.attached()
+	p.needUsualAdd()
 	for _, name := range []string{"../victim", "has space", ""} {
 		r := p.newAddRequest()
 		r.config["name"] = name
@@ -192,14 +192,14 @@ func protocolNetworkName(p *caseEnv) {
 }
 
 func protocolInterfaceName(p *caseEnv) {
-	p.attached()
+	p.needUsualAdd()
 	for _, name := range []string{"sixteen-bytes-ab", "a/b", "..", "white space", "a:b"} {
 		p.expectFailure(fmt.Sprintf("ADD with CNI_IFNAME=%q", name), p.newAddRequest("CNI_IFNAME="+name))
 	}
 }
 
 func protocolArguments(p *caseEnv) {
-	p.attached()
+	p.needUsualAdd()
 	pod := cni.Args{
 		{Key: "K8S_POD_NAMESPACE", Value: "default"}, {Key: "K8S_POD_NAME", Value: "web-0"},
 		{Key: "K8S_POD_INFRA_CONTAINER_ID", Value: "0123"}, {Key: "K8S_POD_UID", Value: "0-1-2"},
@@ -211,7 +211,11 @@ func protocolArguments(p *caseEnv) {
 	}
 
 	add := func(args string) {
-		p.expectSuccess(fmt.Sprintf("ADD with CNI_ARGS=%q", args), p.newAddRequest("CNI_ARGS="+args))
+		p.apart(func(q *caseEnv) {
+			a := q.container()
+			a.args, _ = cni.ParseArgs(args) // for the DEL that frees a device
+			q.expectSuccess(fmt.Sprintf("ADD with CNI_ARGS=%q", args), q.request(cni.CommandAdd, a).with("CNI_ARGS="+args))
+		})
 	}
 	add("IgnoreUnknown=1;" + pod.String())
 	add(pod.String() + ";IgnoreUnknown=1")
@@ -225,23 +229,26 @@ func protocolArguments(p *caseEnv) {
 }
 
 func protocolOptional(p *caseEnv) {
-	p.attached()
+	p.needUsualAdd()
 	for _, variable := range []string{"CNI_ARGS", "CNI_PATH"} {
-		p.expectOptional(variable, p.newAddRequest())
+		p.apart(func(q *caseEnv) { q.expectOptional(variable, q.newAddRequest()) })
 	}
 }
 
 func protocolUnknownKeys(p *caseEnv) {
-	p.attached()
+	p.needUsualAdd()
 	for _, added := range []string{
 		`"cni.dev/cnitest": {"a": []}`, `"runtimeConfig": {"cnitest.example/capability": true}`,
 		`"args": {"cnitest.example": {"a": "b"}}`,
 	} {
-		r := p.newAddRequest()
 		more, err := parseDocument([]byte("{" + added + "}"))
 		p.must(err)
-		maps.Copy(r.config, more)
-		p.expectSuccess("ADD with "+added, r)
+
+		p.apart(func(q *caseEnv) {
+			r := q.newAddRequest()
+			maps.Copy(r.config, more)
+			q.expectSuccess("ADD with "+added, r)
+		})
 	}
 }
 

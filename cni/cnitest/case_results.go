@@ -22,8 +22,8 @@ func resultsVersion(v string) func(*caseEnv) {
 		a.version = v
 		got := p.add(a)
 		if !got.succeeded() {
-			usual := p.container()
-			p.needAdd(usual)
+			var usual *attachment
+			p.apart(func(q *caseEnv) { usual = q.attached() })
 			if v < "0.3.0" && len(usual.parsed.IPs) == 0 {
 				p.skip("a result without an address cannot be expressed in version %s", v)
 			}
@@ -41,7 +41,7 @@ func resultsVersion(v string) func(*caseEnv) {
 		}
 
 		if v >= "0.4.0" {
-			if got := p.needAnswer(p.check(a)); !got.succeeded() && p.check(p.attached()).succeeded() {
+			if got := p.needAnswer(p.check(a)); !got.succeeded() && p.usualCheckWorks() {
 				p.fault("CHECK in version %s: %s", v, got)
 			}
 		}
@@ -61,14 +61,16 @@ func resultsNewerKeys(p *caseEnv) {
 			continue
 		}
 
-		a := p.container()
-		a.version = v
-		if got := p.add(a); got.succeeded() {
-			looked = true
-			if keys := newerKeys(got.document(), v); len(keys) > 0 {
-				p.fault("the result in version %s has %s", v, strings.Join(keys, ", "))
+		p.apart(func(q *caseEnv) {
+			a := q.container()
+			a.version = v
+			if got := q.add(a); got.succeeded() {
+				looked = true
+				if keys := newerKeys(got.document(), v); len(keys) > 0 {
+					q.fault("the result in version %s has %s", v, strings.Join(keys, ", "))
+				}
 			}
-		}
+		})
 	}
 
 	if !looked {
@@ -89,7 +91,7 @@ func (a *attachment) findInterface(name string, inContainer bool) (cni.Interface
 // resultsInterfaces checks that the result lists every interface that ADD created, with the right MAC and MTU, and
 // none that does not exist.
 func resultsInterfaces(p *caseEnv) {
-	p.attached()
+	p.bystander()
 	a := p.container()
 	p.prepare(a)
 	host, inside := p.inventory(p.node), p.inventory(a.ns)

@@ -338,7 +338,7 @@ func TestNetworkForOneContainer(t *testing.T) {
 	cnitest.Need(t, "veth")
 	want := map[string]cnitest.Verdict{
 		"concurrency/add": cnitest.Skipped, "concurrency/storm": cnitest.Skipped, "add/second-interface": cnitest.Skipped,
-		"protocol/arguments": cnitest.Skipped, "delegation/del": cnitest.Kept, "del/repeated": cnitest.Broken,
+		"protocol/arguments": cnitest.Kept, "delegation/del": cnitest.Kept, "del/repeated": cnitest.Broken,
 		"del/leaves-nothing": cnitest.Kept,
 	}
 	p := named(t, "host-device")

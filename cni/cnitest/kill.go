@@ -30,11 +30,13 @@ const (
 
 // onNewNode runs part of a case on a fresh node with fresh directories, and adds its findings to p.
 func (p *caseEnv) onNewNode(name string, part func(q *caseEnv)) {
+	p.freeDevice()
 	q, err := p.suite.newEnv(p.ctx, filepath.Base(p.caseDir)+"-"+name)
 	p.must(err)
 	defer q.close()
 	defer func() {
 		p.faults = append(p.faults, q.faults...)
+		p.inherited = append(p.inherited, q.inherited...)
 		p.advice = cmp.Or(p.advice, q.advice)
 	}()
 

@@ -144,6 +144,7 @@ type suite struct {
 	known         knownPool
 	outcomes      sync.Map // by case ID; skipIfReported may run a case before its turn
 	failures      sync.Map // by case ID: the reply of the first failed call that the case reports
+	refusals      sync.Map // with Single, by the signature of an ADD's error: the case that reports it
 
 	mu    sync.Mutex // guards the following fields and Options.Progress
 	notes []string

@@ -42,7 +42,12 @@ type caseEnv struct {
 	deleteOnClose   bool        // close deletes the attachments
 	fakedInterfaces int
 	namespaces      []*Namespace
-	occupants       occupants
+
+	// These are for Target.Single.
+	occupants occupants
+	devices   inventory // of the node before any ADD
+	oldFiles  []string  // of the plugin at that time
+	returned  []string  // the devices that the kit has taken back from a container
 }
 
 // newEnv creates a fresh node for a case, and a directory with the given name. The caller must close the result.
@@ -103,6 +108,7 @@ func (p *caseEnv) close() {
 	if p.deleteOnClose {
 		p.deleteAttachments()
 	}
+	p.freeDevice()
 
 	for _, n := range append(p.namespaces, p.node) {
 		p.killProcessesIn(n)
@@ -192,6 +198,10 @@ func (a *attachment) String() string { return fmt.Sprintf("%.12s/%s", a.id, a.if
 
 // container creates a namespace and returns an attachment that has not been added yet.
 func (p *caseEnv) container() *attachment {
+	if p.target.Single && len(p.attachments) == 0 {
+		p.devices, p.oldFiles = p.inventory(p.node), p.stateFiles()
+	}
+
 	ns, err := netns.New()
 	p.must(err)
 	n := &Namespace{name: fmt.Sprintf("container-%d", len(p.attachments)), ns: ns}
@@ -276,6 +286,8 @@ func (p *caseEnv) expectFailure(what string, r *request) {
 // removeNetns removes the namespace of the container, as a reboot does, and waits until its interfaces on the node
 // are gone.
 func (p *caseEnv) removeNetns(a *attachment) {
+	p.vacate(a)
+
 	var ends []int // the node's ends of veth pairs
 	err := a.ns.withConn(func(c *nl.Conn) error {
 		links, err := c.Links()
@@ -378,6 +390,12 @@ func (p *caseEnv) attached() *attachment {
 	return a
 }
 
+// tryAdd returns the reply to the ADD of a container that the case does not need afterward.
+func (p *caseEnv) tryAdd() (got reply) {
+	p.apart(func(q *caseEnv) { got = q.add(q.container()) })
+	return got
+}
+
 // recordAnswer records whether a call that the plugin must answer timed out, and returns r.
 func (p *caseEnv) recordAnswer(r reply) reply {
 	if p.ctx.Err() == nil {
@@ -415,15 +433,17 @@ func (p *caseEnv) withoutDelegates() {
 		p.skip("needs a plugin without a delegate, and the configuration names %s outside of ipam", left[0].text("type"))
 	}
 
-	a := p.container()
-	p.mayRefuse(p.add(a), "the configuration without its ipam section")
-	p.del(a)
+	p.apart(func(q *caseEnv) {
+		a := q.container()
+		q.mayRefuse(q.add(a), "the configuration without its ipam section")
+		q.del(a)
+	})
 }
 
 // emptyPath empties CNI_PATH. It skips the case if the plugin still attaches containers.
 func (p *caseEnv) emptyPath() {
 	p.path = []string{p.directory("empty")}
-	got := p.needAnswer(p.add(p.container()))
+	got := p.needAnswer(p.tryAdd())
 	if got.succeeded() {
 		p.skip("the delegate is built in: the plugin attaches although CNI_PATH does not contain it")
 	}

@@ -333,6 +333,9 @@ func (p *caseEnv) describeLeftovers(before State, a *attachment, now State) (lef
 	if a.early != nil {
 		diff = commonLines(diff, a.early.Diff(now))
 	}
+	for _, device := range p.returned { // a real one may come back in another state
+		diff = linesWith(diff, device, dropMatches)
+	}
 
 	if diff != "" {
 		left = append(left, "the state differs from before (+ left behind, - removed):\n"+excerpt(diff))

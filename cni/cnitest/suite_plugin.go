@@ -165,46 +165,6 @@ func (x *suite) caseFor(r reply) string {
 	return ""
 }
 
-// occupants lists the attachments of a node whose ADD is running or has succeeded, once for each ADD.
-type occupants struct {
-	mu    sync.Mutex
-	names []string
-}
-
-// trackOccupancy tracks the attachments of a network that allows only one; see [Target.Single]. Pass the reply to the
-// returned function. It returns an [abort] if ADD failed while another attachment existed, which is not a fault.
-func (p *caseEnv) trackOccupancy(r *request) func(reply) error {
-	if !p.target.Single || r.plugin != p.target.Plugin {
-		return func(reply) error { return nil }
-	}
-
-	o := &p.occupants
-	command := cni.Command(r.env["CNI_COMMAND"])
-	name := r.env["CNI_CONTAINERID"] + "/" + r.env["CNI_IFNAME"]
-
-	o.mu.Lock()
-	defer o.mu.Unlock()
-	if command == cni.CommandAdd {
-		o.names = append(o.names, name)
-	}
-
-	return func(got reply) error {
-		o.mu.Lock()
-		defer o.mu.Unlock()
-
-		switch own := slices.Index(o.names, name); {
-		case command == cni.CommandDel && got.succeeded():
-			o.names = slices.DeleteFunc(o.names, func(n string) bool { return n == name })
-		case command != cni.CommandAdd || got.succeeded() || own < 0:
-		case slices.ContainsFunc(o.names, func(n string) bool { return n != name }):
-			return abort{verdict: Skipped, reason: "needs a second attachment, but the network supports only one"}
-		default:
-			o.names = slices.Delete(o.names, own, own+1)
-		}
-		return nil
-	}
-}
-
 // skelFix is the fix for a fault that a plugin inherits.
 const skelFix = "the plugin is not at fault: this comes from skel, " +
 	"the package of github.com/containernetworking/cni that it is built on, and runtimes tolerate it; " +

@@ -79,7 +79,12 @@ func (p *caseEnv) exhaust() *attachment {
 	}
 
 	p.setRanges(smallSubnet)
+	p.needReuse()
 	a := p.attached()
+	if p.target.Single { // a second ADD would fail anyway
+		return a
+	}
+
 	if got := p.needAnswer(p.add(p.container())); got.succeeded() {
 		p.skip("needs a range that can be exhausted, but a second ADD from %s succeeded: %s", smallSubnet, got)
 	}
@@ -246,13 +251,13 @@ func (p *caseEnv) newFiller() *attachment {
 	return &a
 }
 
-// deleteAttachments deletes the attachments of a case that has ended.
+// deleteAttachments deletes the attachments that a case no longer needs.
 func (p *caseEnv) deleteAttachments() {
 	for _, a := range p.attachments {
 		if !a.prepared {
 			continue
 		}
-		if got, err := p.call(p.request(cni.CommandDel, a)); err != nil || got.timedOut {
+		if got, err := p.call(p.request(cni.CommandDel, a)); err != nil || p.recordAnswer(got).timedOut {
 			return
 		}
 	}

@@ -35,7 +35,7 @@ func (p *caseEnv) skipIfReported(end abort, others ...string) {
 		if !slices.Contains(others, c.ID()) || !c.suits(p.target.Profile) || ctx.Value(waiting(c.ID())) != nil {
 			continue
 		}
-		if o := p.runCase(ctx, c); o.Verdict == Kept || o.Verdict == Skipped || o.Inherited {
+		if o := p.outcomeOf(ctx, c); o.Verdict == Kept || o.Verdict == Skipped || o.Inherited {
 			continue
 		}
 
@@ -49,6 +49,14 @@ func (p *caseEnv) skipIfReported(end abort, others ...string) {
 		reason := end.reason + "; see " + omitted + ", which this run skips"
 		panic(abort{verdict: FailedToRun, reason: reason, call: end.call})
 	}
+}
+
+// outcomeOf returns the outcome of another case; it runs that case if necessary.
+func (p *caseEnv) outcomeOf(ctx context.Context, other suiteCase) Outcome {
+	if _, known := p.outcomes.Load(other.ID()); !known {
+		p.freeDevice()
+	}
+	return p.runCase(ctx, other)
 }
 
 // hasFinding reports whether one of the other cases has a finding; it runs them if necessary.
@@ -91,7 +99,7 @@ func (p *caseEnv) failsAlike(id string, got reply) bool {
 		return false
 	}
 
-	p.runCase(context.WithValue(p.ctx, waiting(p.id), true), other)
+	p.outcomeOf(context.WithValue(p.ctx, waiting(p.id), true), other)
 	stored, _ := p.failures.Load(id)
 	first, _ := stored.(reply)
 	if basic {
@@ -157,6 +165,11 @@ func (p *caseEnv) needSuccess(r reply, others ...string) {
 		p.mayRefuse(r, "the configuration of this case")
 	}
 	p.claimFailure(r)
+
+	if add && p.target.Single { // a record that one case has left may keep the device in use for all later ones
+		first, _ := p.refusals.LoadOrStore(r.signature(), p.id)
+		p.blocked(end.reason, fmt.Sprint(first))
+	}
 	p.blocked(end.reason)
 }
 

@@ -31,13 +31,16 @@ type Target struct {
 	Profile Profile // kind of plugin; default: the kind of a well-known type, else [ProfileInterface]
 
 	// Single declares that the network has capacity for one attachment on a node, because Config
-	// names a device or a VLAN. Cases that need a second attachment are skipped. The types
+	// names a device or a VLAN. The cases then use one attachment after the other, and those
+	// that are about two at once are skipped. Before a namespace is removed, a link that ADD has
+	// moved there returns to the node under its former name, as a real device would. The types
 	// host-device, sriov and vlan imply it.
 	Single bool
 
 	// Dirs are the state directories of the plugin, created for the run: cases compare
 	// them before and after, fill them, make them read-only and truncate their files. The
-	// directory of a [Placeholder] in Config is added.
+	// directory of a [Placeholder] in Config is added. With Single, a case removes the new files
+	// that still name its containers at its end, because they could keep the device in use.
 	Dirs []string
 
 	Handler cni.Handler // instead of an executable; cases that need a process are skipped
@@ -124,8 +127,8 @@ var ErrNoDefault = errors.New("no default configuration")
 // [errors.ErrUnsupported] for well-known types that need more than a configuration.
 func KnownTarget(plugin, delegate string) (Target, error) {
 	t := Target{Plugin: plugin, Profile: knownProfile(plugin), Optional: []string{"ipMasq"}}
-	if why, ok := noDefaultReasons[plugin]; ok {
-		return t, fmt.Errorf("plugin of type %q without a configuration is %w: %s", plugin, errors.ErrUnsupported, why)
+	if why, ok := noDefaultReasons[plugin]; ok { // %.0w wraps an error without its text
+		return t, fmt.Errorf("the plugin %q needs a configuration, because %s%.0w", plugin, why, errors.ErrUnsupported)
 	}
 	config, ok := defaults[plugin]
 	if !ok {
@@ -211,7 +214,7 @@ var defaults = map[string]string{
 // noDefaultReasons has the well-known types without a default, with the reason.
 var noDefaultReasons = map[string]string{
 	"dhcp":        "it needs its daemon, a DHCP server, and a plugin that creates the interface and delegates to it",
-	"host-device": "it moves a device of the node, and each container needs one of its own",
+	"host-device": "it moves a device of the node",
 	"flannel":     "it needs the subnet file that the flannel daemon writes",
 	"multus":      "it needs Kubernetes, or a configuration that names its delegates",
 	"calico":      "it needs the Kubernetes API",
@@ -221,6 +224,6 @@ var noDefaultReasons = map[string]string{
 	"linkerd-cni": "it needs the Kubernetes API",
 	"aws-cni":     "it needs the agent of its node",
 	"ovs":         "it needs Open vSwitch",
-	"sriov":       "it moves a device of the node, and each container needs one of its own",
+	"sriov":       "it moves a device of the node",
 	"bond":        "it bonds interfaces that other plugins have created in the container",
 }

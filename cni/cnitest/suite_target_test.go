@@ -59,7 +59,8 @@ func TestKnownTargetOfOtherTypes(t *testing.T) {
 	_, err = cnitest.KnownTarget("dhcp", "host-local")
 	require.ErrorIs(t, err, errors.ErrUnsupported)
 	require.NotErrorIs(t, err, cnitest.ErrNoDefault)
-	require.ErrorContains(t, err, "DHCP server")
+	require.ErrorContains(t, err, `the plugin "dhcp" needs a configuration, because it needs its daemon, a DHCP server`)
+	require.NotContains(t, err.Error(), errors.ErrUnsupported.Error())
 }
 
 // TestConfigurationAsPeopleSaveIt checks that the kit reads a configuration as cnisanity does.

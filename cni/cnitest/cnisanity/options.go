@@ -98,7 +98,7 @@ func (o *options) register(flags *flag.FlagSet) {
 	flags.StringVar(&o.setup, "setup", "",
 		"shell `command` that prepares each test node, in its network namespace; {{dir}} expands to the case's directory")
 	flags.BoolVar(&o.single, "single", false, "the network supports only one attachment per node: "+
-		"skip the cases that need a second; implied by the types host-device, sriov and vlan")
+		"use one after the other; implied by the types host-device, sriov and vlan")
 	flags.StringVar(&o.keep, "keep", "", "save the files and calls of each case that finds a problem in this `directory`")
 	flags.StringVar(&o.args, "args", "", "CNI_ARGS of every attachment, as `K=V;K=V`")
 	flags.StringVar(&o.capabilities, "capabilities", "",

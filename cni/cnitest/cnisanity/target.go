@@ -71,7 +71,8 @@ func (t *target) configure(o *options) error {
 			return fmt.Errorf("%w\n%s", err, t.example())
 		}
 		if err != nil {
-			return fmt.Errorf("%w; pass a configuration with -conf, and its directories with -share and -dir", err)
+			return fmt.Errorf("%w; pass one with -conf, create any device with -setup, "+
+				"and name the plugin's directories with -share and -dir", err)
 		}
 		known.Path = t.Path
 		t.Target = known

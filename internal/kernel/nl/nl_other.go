@@ -28,6 +28,8 @@ func (c *Conn) Close() {}
 
 func (c *Conn) NS() *netns.NS { return nil }
 
+func (c *Conn) MoveLink(netlink.Link, *netns.NS, string, int) error { return errUnsupported }
+
 func (c *Conn) Link(string) (netlink.Link, error)               { return nil, errUnsupported }
 func (c *Conn) LinkByIndex(int) (netlink.Link, error)           { return nil, errUnsupported }
 func (c *Conn) Links() ([]netlink.Link, error)                  { return nil, errUnsupported }
