@@ -122,6 +122,10 @@ title "faults/interface-renamed: host-device does not return the device"
 call ADD a "$device"; ip -n a link set eth0 down; ip -n a link set eth0 name moved0; call DEL a "$device"; ip -n a link del moved0
 title "delegation/del-no-namespace: host-device keeps the lease"
 call ADD a "$device"; call DEL a "$device" CNI_NETNS=; show "leases: $(leases)"
+title "faults/lost-namespace: host-device fails before it releases the lease"
+call ADD a "$device"; call DEL a "$device" CNI_NETNS=/mnt/nowhere; show "leases: $(leases)"
+title "add/failure-leaves-nothing, faults/delegate-missing: host-device leaves the device in the container"
+call ADD a "$device" CNI_PATH=/mnt; show "in the container: $(ip -n a -br link show eth0)"
 title "check/route-gone: CHECK of dummy succeeds without the route (needs the kernel module dummy)"
 routed() { echo '"ipam": {"type": "host-local", "subnet": "10.88.0.0/24", "dataDir": "/mnt/ipam", "routes": [{"dst": "0.0.0.0/0", "gw": "'$1'"}]}'; }
 dummy='"type": "dummy", '$(routed 10.88.0.1)
