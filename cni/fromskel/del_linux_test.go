@@ -48,7 +48,8 @@ func mainDevice() {
 	converted, attempts := p, 0
 	converted.Del = func(context.Context, *cni.Request[struct{}]) error {
 		note("converted")
-		if attempts++; attempts == 1 {
+		attempts++
+		if attempts == 1 {
 			return syscall.EBUSY
 		}
 		return nil
@@ -195,7 +196,8 @@ func netnsOfDel(t *testing.T, netns string, err error) (got []string) {
 	f := funcs()
 	f.Del = func(args *skel.CmdArgs) error {
 		assert.Equal(t, args.Netns, os.Getenv("CNI_NETNS"))
-		if got = append(got, args.Netns); len(got) == 1 {
+		got = append(got, args.Netns)
+		if len(got) == 1 {
 			return err
 		}
 		return nil

@@ -1,4 +1,3 @@
-// Package callbacks connects cni.Main with package fromskel, whose callbacks expect a process of their own.
 package callbacks
 
 import "context"
