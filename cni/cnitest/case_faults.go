@@ -64,9 +64,13 @@ func (p *caseEnv) loseNamespace(no noNamespace) {
 
 	r := p.request(cni.CommandDel, a).with("CNI_NETNS=" + no.path)
 	p.removeNetns(a)
+	_, err := os.Stat(no.path)
+	missing := err != nil
+
 	if got := p.do(r); !got.succeeded() {
 		p.claimFailure(got)
 		p.fault("DEL when CNI_NETNS %s: %s", no.what, got)
+		p.breaksMust = missing // rule 57, and the pod can never be deleted
 		return
 	}
 	p.nothingLeftByDEL(fmt.Sprintf("CNI_NETNS %s, and DEL succeeded", no.what), before, a, bystander)

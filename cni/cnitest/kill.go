@@ -37,6 +37,7 @@ func (p *caseEnv) onNewNode(name string, part func(q *caseEnv)) {
 	defer func() {
 		p.faults = append(p.faults, q.faults...)
 		p.inherited = append(p.inherited, q.inherited...)
+		p.breaksMust = p.breaksMust || q.breaksMust
 		p.advice = cmp.Or(p.advice, q.advice)
 	}()
 

@@ -308,7 +308,7 @@ func (x *suite) runCase(ctx context.Context, c suiteCase) Outcome {
 	if o.Reason == "" {
 		o = x.runOnNode(ctx, c)
 	}
-	if o.Verdict == Broken && c.Strength != Must && !x.options.Strict {
+	if o.Verdict == Broken && o.Strength != Must && !x.options.Strict {
 		o.Verdict = Warned
 	}
 
@@ -349,6 +349,10 @@ func (x *suite) runOnNode(ctx context.Context, c suiteCase) (o Outcome) {
 			if p.advice != "" {
 				o.Fix = p.advice + " Else: " + o.Fix
 			}
+		}
+
+		if p.breaksMust {
+			o.Strength = Must
 		}
 
 		// Cancellation makes calls fail, which is not the plugin's fault.

@@ -37,6 +37,7 @@ type caseEnv struct {
 	mounts  *netns.Mounts // nil: the mounts of this process
 
 	inherited       []string // faults that the author of a plugin on skel cannot fix
+	breaksMust      bool     // a fault breaks a "must" rule, although the rest of the case is a "should"
 	attachments     []*attachment
 	fillerNetns     *attachment // owns the namespace that fillers share; see newFiller
 	deleteOnClose   bool        // close deletes the attachments

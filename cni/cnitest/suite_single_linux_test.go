@@ -192,6 +192,17 @@ func TestSoundDevicePluginWithADelegate(t *testing.T) {
 	assert.Len(t, verdicts(r, cnitest.Kept), 11)
 }
 
+// A DEL that fails without its namespace keeps the pod forever. One that only leaks does not.
+func TestLostNamespaceIsAnErrorIfDelFails(t *testing.T) {
+	t.Parallel()
+	for fault, want := range map[string]cnitest.Verdict{
+		"needs the namespace": cnitest.Broken, "keeps its record": cnitest.Warned,
+	} {
+		r := examineDevice(t, vfPlugin{fault: fault}.target(t), "^faults/lost-namespace$")
+		assert.Equal(t, want, r.Verdict(), fault)
+	}
+}
+
 // The kit can neither see nor remove a record outside Target.Dirs. Only the first ADD that it blocks is a finding.
 func TestDeviceThatStaysInUse(t *testing.T) {
 	testenv.Long(t)
@@ -210,7 +221,6 @@ func TestBrokenDevicePlugins(t *testing.T) {
 		want  []string
 	}{
 		"takes another link":  {"^add/interface-up$", []string{"add/interface-up"}},
-		"needs the namespace": {"^(del/succeeds|faults/lost-namespace)$", []string{"faults/lost-namespace"}},
 		"has no GC":           {"^gc/(silent|removes-stale)$", []string{"gc/removes-stale"}},
 		"collects everything": {"^gc/(silent|keeps-valid)$", []string{"gc/keeps-valid"}},
 		"destroys the device": {
