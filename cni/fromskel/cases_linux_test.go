@@ -288,7 +288,8 @@ func environmentClasses() []class {
 	}, {
 		"A path that is not a namespace",
 		"ADD and CHECK fail (4), but accept `/dev/null` with `AllowHostNetNS`. A DEL callback gets a missing path as " +
-			"with skel, and an empty `Netns` for a leftover plain file. skel leaves this to the callback.",
+			"with skel, and runs again with an empty `Netns` if it fails to open it. For a leftover plain file, `Netns` " +
+			"is empty at once. skel leaves this to the callback.",
 		when(netNS, "missing", "a file"),
 	}, {
 		"Interface names that the kernel cannot make",

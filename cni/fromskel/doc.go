@@ -1,9 +1,9 @@
 // Package fromskel runs callbacks that were written for containernetworking/cni's skel as a [cni.Plugin], unchanged. It
 // is the first step of a migration from skel to package cni, and a way to keep an old callback.
 //
-// Change one line, skel.PluginMainFuncs to [Main], and your plugin prints exactly one JSON document, versions its
-// errors, checks the namespace before the callback runs, and reports panics and signals. Review the [differences from
-// skel] before you release it.
+// Change skel.PluginMainFuncs to [Main] and set all five callbacks. Your plugin then prints exactly one JSON document,
+// versions its errors, checks the namespace before the callback runs, and reports panics and signals. Review the
+// [differences from skel] before you release it.
 //
 // [Plugin] returns the plugin as a value, so that you can convert one callback at a time to a function that takes a
 // [cni.Request]. The [migration guide] walks through it.
