@@ -81,7 +81,7 @@ func (s *settings) startEnforcing(n *agent.Node) (_ agent.Hooks, err error) {
 			return agent.Hooks{}, err
 		}
 	}
-	p.gate = newGate(n, p.enforcer, o)
+	p.gate = newGate(n, p.enforcer, p.publisher, o)
 
 	blockers := &status.Poll{Read: p.blockers, Changed: n.Refresh}
 	return agent.Hooks{
@@ -230,16 +230,8 @@ func attachmentOf(pod server.Attachment) policy.Attachment {
 	return a
 }
 
+// podAdded blocks until the pod's rules are in force.
 func (p *policies) podAdded(ctx context.Context, pod server.Attachment) error {
-	err := p.awaitRules(ctx, pod)
-	if p.publisher != nil {
-		p.publisher.Attach(attachmentOf(pod))
-	}
-	return err
-}
-
-// awaitRules blocks until the pod's rules are in force.
-func (p *policies) awaitRules(ctx context.Context, pod server.Attachment) error {
 	select {
 	case <-p.node.Restored():
 	default:
@@ -291,10 +283,7 @@ func (p *policies) release(ctx context.Context, pod policy.Attachment) error {
 	return p.gate.release(pod)
 }
 
-func (p *policies) podRemoved(_ context.Context, pod server.Attachment) error {
-	if p.publisher != nil {
-		p.publisher.Detach(attachmentOf(pod).ID)
-	}
+func (p *policies) podRemoved(context.Context, server.Attachment) error {
 	wait.Notify(p.gate.podsChanged)
 	return nil
 }

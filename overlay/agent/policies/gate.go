@@ -24,6 +24,7 @@ import (
 	"github.com/cnikit/cnikit/overlay/agent/internal/conflist"
 	"github.com/cnikit/cnikit/overlay/policy"
 	"github.com/cnikit/cnikit/overlay/policy/guard"
+	policykube "github.com/cnikit/cnikit/overlay/policy/kube"
 	"github.com/cnikit/cnikit/reconcile"
 )
 
@@ -36,15 +37,17 @@ const (
 )
 
 // A gate maintains what policies need before a pod's first packet: the gate file, which tells the plugins which pods
-// must wait; the enforcer's attachments; and the anti-spoofing tables, which limit each link to its pod's IPs.
+// must wait; the attachments of enforcer and publisher; and the anti-spoofing tables, which limit each link to its
+// pod's IPs. It finds the pods by their links and records, because plugins don't wait for a slow agent.
 type gate struct {
-	node     *agent.Node
-	config   agent.Config
-	socket   string // the agent's socket for plugins; the gate file is next to it
-	enforcer *policy.Enforcer
-	guard    guard.Guard
-	trusted  []string // namespaces whose pods may use any address
-	tiered   bool     // the source delivers cluster policies
+	node      *agent.Node
+	config    agent.Config
+	socket    string // the agent's socket for plugins; the gate file is next to it
+	enforcer  *policy.Enforcer
+	publisher *policykube.Publisher // may be nil
+	guard     guard.Guard
+	trusted   []string // namespaces whose pods may use any address
+	tiered    bool     // the source delivers cluster policies
 
 	stale       chan struct{} // asks for a full sync
 	podsChanged chan struct{} // asks for a sync that trusts the anti-spoofing tables
@@ -68,11 +71,12 @@ type gate struct {
 	closed atomic.Pointer[remote.Gate] // from the file until the policies are listed; only writers hold mu
 }
 
-func newGate(n *agent.Node, enforcer *policy.Enforcer, o Options) *gate {
+func newGate(n *agent.Node, enforcer *policy.Enforcer, publisher *policykube.Publisher, o Options) *gate {
 	c := n.Config()
 	return &gate{
 		node: n, config: c, socket: conflist.Socket(c.DataDir, c.Network),
-		enforcer: enforcer, guard: guard.Guard{Network: c.Network, Audit: o.Audit.All}, trusted: o.Routers,
+		enforcer: enforcer, publisher: publisher,
+		guard: guard.Guard{Network: c.Network, Audit: o.Audit.All}, trusted: o.Routers,
 		attached: map[string]policy.Attachment{},
 		tiered:   enforcer.Sink().ClusterPolicies != nil,
 		pods:     localPods{config: c, records: records{dir: conflist.RecordsDir(c.DataDir, c.Network)}},
@@ -216,8 +220,7 @@ func (g *gate) admit(record server.Attachment) error {
 	wait.Notify(g.podsChanged)
 
 	if g.attaches(pod) {
-		g.attached[pod.ID] = pod.Attachment
-		g.enforcer.Attach(pod.Attachment)
+		g.attachPod(pod.Attachment)
 	}
 	return g.restrictLink(record.Link)
 }
@@ -275,30 +278,53 @@ func (g *gate) attaches(pod *localPod) bool {
 	return pod.Namespace != "" || (recorded && g.config.Serve.Notices)
 }
 
-// attach tells the enforcer which local pods have come, gone or changed.
+// attach tells the enforcer and the publisher which local pods have come, gone or changed.
 func (g *gate) attach(ctx context.Context) error {
 	err := g.pods.refresh(ctx)
-	current := make(map[string]policy.Attachment, len(g.attached))
+	current := make(map[string]bool, len(g.attached))
+	var changed []*localPod
 	for _, pod := range g.pods.byLink {
-		if g.attaches(pod) {
-			current[pod.ID] = pod.Attachment
+		if !g.attaches(pod) {
+			continue
+		}
+		current[pod.ID] = true
+		if !reflect.DeepEqual(pod.Attachment, g.attached[pod.ID]) {
+			changed = append(changed, pod)
 		}
 	}
 
 	for id := range g.attached {
-		if _, stays := current[id]; !stays {
-			g.enforcer.Detach(id)
+		if !current[id] {
+			g.detachPod(id)
 		}
 	}
-	for id, a := range current {
-		if !reflect.DeepEqual(a, g.attached[id]) {
-			g.enforcer.Attach(a)
-		}
+
+	// If two sandboxes have the same pod or IP, the last one attached wins. The kernel numbers new links upward.
+	slices.SortFunc(changed, func(a, b *localPod) int { return cmp.Compare(a.Index, b.Index) })
+	for _, pod := range changed {
+		g.attachPod(pod.Attachment)
 	}
-	g.attached = current
 
 	g.pods.updateStandings(g.enforcer)
 	return err
+}
+
+// attachPod may publish a pod's IPs before its own rules are written. That is safe: the pod already holds their
+// leases, and if it needs rules, it cannot send or receive until it has them.
+func (g *gate) attachPod(a policy.Attachment) {
+	g.attached[a.ID] = a
+	g.enforcer.Attach(a)
+	if g.publisher != nil {
+		g.publisher.Attach(a)
+	}
+}
+
+func (g *gate) detachPod(id string) {
+	delete(g.attached, id)
+	g.enforcer.Detach(id)
+	if g.publisher != nil {
+		g.publisher.Detach(id)
+	}
 }
 
 // updateStandings stores which pods are isolated, and reports whether that has changed.
