@@ -72,3 +72,19 @@ func TestPublishedIPsFollowTheSandboxWithoutNotices(t *testing.T) {
 	third.vanish(t)
 	r.api.awaitPublished(t, "free/client", nil)
 }
+
+func TestAStalledAgentDoesNotRestoreTheRulesOfAReusedIP(t *testing.T) {
+	long(t)
+	r := newStalledRig(t, "-resync=1s") // so that one is due when the agent continues
+	client, db := r.add("free/client"), r.add("shop/db")
+	client.reach(t, db.ips[0])
+
+	var stranger *pod
+	r.runStalled(t, func() {
+		require.NoError(t, client.del(t))
+		stranger = r.add("free/stranger")
+	})
+	require.Equal(t, client.ips, stranger.ips)
+	stranger.requireCutOff(t, db.ips[0], "with the IP of an allowed pod")
+	require.NotContains(t, r.log(), "repaired changes", "the plugin was right to remove the IP from the rules")
+}

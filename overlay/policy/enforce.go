@@ -80,6 +80,7 @@ type Enforcer struct {
 	unsafeToSNAT map[netip.Addr][]nft.Range // the cache of Alike, by node IP; cleared when a policy changes
 
 	podLookup func(context.Context, netip.Addr) string // may be nil
+	catchUp   func(context.Context)                    // may be nil
 
 	problems        []error
 	unlogged        error         // why denied packets are not in the log
@@ -108,7 +109,7 @@ func New(c Config) (*Enforcer, error) {
 	e.unsafeToSNAT = map[netip.Addr][]nft.Range{}
 
 	e.kernel = newKernel(c)
-	e.kernel.desired, e.kernel.report = e.Rules, e.record
+	e.kernel.desired, e.kernel.report, e.kernel.afterRead = e.Rules, e.record, e.runCatchUp
 	e.table = reconcile.NewTable("policy rules", e.kernel, reconcile.TableOptions[string, layout]{
 		Equal: layout.equal, Format: func(table string, l layout) string {
 			elements := 0
@@ -276,6 +277,26 @@ func (e *Enforcer) Attach(a Attachment) { e.change(func() { e.index.attach(a) })
 
 // Detach undoes Attach. An unknown ID has no effect.
 func (e *Enforcer) Detach(id string) { e.change(func() { e.index.detach(id) }) }
+
+// SetCatchUp sets a function that calls Attach and Detach for the pods that have come and gone unnoticed. The enforcer
+// calls it after it has read its rules, and before it repairs them. You need it if plugins may start pods without
+// you: they remove a reused IP from the rules, and a repair would give the new pod the previous owner's access.
+func (e *Enforcer) SetCatchUp(catchUp func(context.Context)) {
+	e.mu.Lock()
+	defer e.mu.Unlock()
+	e.catchUp = catchUp
+}
+
+// runCatchUp does nothing before the first rules, because there is no repair without them.
+func (e *Enforcer) runCatchUp(ctx context.Context) {
+	e.mu.Lock()
+	catchUp, rules := e.catchUp, e.want.rules
+	e.mu.Unlock()
+
+	if catchUp != nil && rules != nil {
+		catchUp(ctx)
+	}
+}
 
 // Wait returns nil when the kernel has the rules for a pod after [Enforcer.Attach]. If ctx ends first, the error
 // has the reason.

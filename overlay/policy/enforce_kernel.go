@@ -31,8 +31,9 @@ func Cleanup(ctx context.Context, c Config) error {
 // kernel is the [reconcile.Store] that reads and writes the nftables tables.
 type kernel struct {
 	Config
-	desired func() *Rules
-	report  func(layout, error) // after each read, and around each write
+	desired   func() *Rules
+	report    func(layout, error)   // after each read, and around each write
+	afterRead func(context.Context) // may change the desired rules
 
 	inetTable, bridgeTable *nft.Keeper
 	tableChanged           atomic.Bool // the next Observe was triggered by a change to the table
@@ -74,6 +75,7 @@ func (k *kernel) Observe(ctx context.Context) (map[string]layout, error) {
 		k.bridgeFiltered = have.filtersBridge() && !have.bypassed
 		return err
 	})
+	k.afterRead(ctx)
 	k.report(have, err)
 
 	if have.Chains == nil {

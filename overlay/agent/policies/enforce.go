@@ -82,6 +82,7 @@ func (s *settings) startEnforcing(n *agent.Node) (_ agent.Hooks, err error) {
 		}
 	}
 	p.gate = newGate(n, p.enforcer, p.publisher, o)
+	p.enforcer.SetCatchUp(p.gate.catchUp)
 
 	blockers := &status.Poll{Read: p.blockers, Changed: n.Refresh}
 	return agent.Hooks{

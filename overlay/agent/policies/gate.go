@@ -207,6 +207,14 @@ func (g *gate) sync(ctx context.Context, full bool) (healthy bool) {
 	return g.enforcer.Rules() != nil && (err == nil || errors.Is(err, errors.ErrUnsupported))
 }
 
+// catchUp is the part of sync that the enforcer needs before a repair. A plugin writes a pod's record before it
+// changes the rules, so we find every pod whose changes the enforcer has read.
+func (g *gate) catchUp(ctx context.Context) {
+	g.mu.Lock()
+	defer g.mu.Unlock()
+	_ = g.attach(ctx) // sync reports the error
+}
+
 // admit is the part of sync that a recorded pod needs before its first packet. It looks at no other pod.
 func (g *gate) admit(record server.Attachment) error {
 	g.mu.Lock()

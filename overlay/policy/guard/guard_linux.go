@@ -77,7 +77,7 @@ func (g *Guard) Watch(ctx context.Context, changed func()) error {
 
 // Release removes IPs from the table of a policy.Enforcer: they are no longer isolated, and no longer count as pods
 // that a rule selects by labels. Call it only for a pod that no policy selects. A running enforcer restores the old
-// entries, unless it has learned of the new pod by then.
+// entries, unless it has learned of the new pod by then; see its method SetCatchUp.
 func (g *Guard) Release(addrs ...netip.Addr) error {
 	w, err := nft.Open(nil, unix.NFPROTO_INET, "cnikit_policy_"+cmp.Or(g.Network, "cnikit"))
 	if err != nil {
