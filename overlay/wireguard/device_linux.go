@@ -220,7 +220,7 @@ func (k *kernel) adopt(c *hostnet.Conn, link netlink.Link) error {
 	return c.SetAlias(link, k.config.alias())
 }
 
-// startUserspace runs wireguard-go, and returns once it has created its device and socket and has daemonized.
+// startUserspace runs wireguard-go, and returns once its daemon answers.
 func (k *kernel) startUserspace(ctx context.Context, c *hostnet.Conn) error {
 	cmd := exec.CommandContext(ctx, k.config.Userspace, k.config.Device)
 	cmd.Env = []string{}                                 // inherited variables could keep it in the foreground
@@ -237,7 +237,10 @@ func (k *kernel) startUserspace(ctx context.Context, c *hostnet.Conn) error {
 		lastLine := text[strings.LastIndexByte(text, '\n')+1:]
 		return fmt.Errorf("run %s: %w: %s", cmd, err, lastLine)
 	}
-	return nil
+
+	// The daemon sets its default MTU before it serves the socket, and would overwrite ours.
+	_, err = k.readSettings()
+	return err
 }
 
 // checkSupport returns an error if the host cannot create the device.

@@ -32,6 +32,15 @@ func (n *node) settings() string {
 	return text
 }
 
+// wireguard-go sets its own MTU after it has daemonized.
+func TestAStartIsNotDrift(t *testing.T) {
+	t.Parallel()
+	c, _, _ := pair(t)
+	for _, n := range c.nodes {
+		require.Zero(t, rig.Repairs(t, n.agent.Engine))
+	}
+}
+
 // WireGuard does not announce these changes, and the kit cannot make them.
 func TestDeviceDriftIsRepaired(t *testing.T) {
 	t.Parallel()

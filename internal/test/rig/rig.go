@@ -7,6 +7,7 @@ package rig
 import (
 	"context"
 	"errors"
+	"slices"
 	"sync"
 	"testing"
 	"time"
@@ -85,4 +86,21 @@ func Settle(t testing.TB, engine *reconcile.Engine) {
 	ctx, cancel := context.WithTimeout(t.Context(), Patience)
 	defer cancel()
 	Must(t, engine.Wait(ctx))
+}
+
+// Repairs makes a running engine observe all targets, and then returns how many repairs of drift they have counted.
+func Repairs(t testing.TB, engine *reconcile.Engine) (count uint64) {
+	t.Helper()
+	began := time.Now()
+	outdated := func(s reconcile.TargetStatus) bool { return s.LastLook.Before(began) }
+	Await(t, "all targets are observed", func() bool {
+		engine.Trigger()
+		return !slices.ContainsFunc(engine.Status().Targets, outdated)
+	})
+	Await(t, "the round ends", func() bool { return engine.Status().BusySince.IsZero() })
+
+	for _, s := range engine.Status().Targets {
+		count += s.Repaired
+	}
+	return count
 }
