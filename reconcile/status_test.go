@@ -38,6 +38,25 @@ func TestOnlyDriftCountsAsRepaired(t *testing.T) {
 	})
 }
 
+func TestAnExpectedDifferenceIsCorrectedButNotCounted(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		f, _ := one(nil)
+		table := reconcile.NewTable("one", f, reconcile.TableOptions[string, int]{
+			Expected: func(desired, observed int) bool { return observed > desired },
+		})
+		table.Replace(vals{"a": 1, "b": 1})
+		r := start(t, reconcile.Options{}, table)
+
+		require.NoError(t, f.Apply(t.Context(), "a", 2, nil))
+		require.NoError(t, f.Apply(t.Context(), "b", 0, nil))
+		pass(time.Hour)
+		got, err := f.Observe(t.Context())
+		require.NoError(t, err)
+		require.EqualValues(t, vals{"a": 1, "b": 1}, got)
+		require.EqualValues(t, 1, r.target("one").Repaired)
+	})
+}
+
 func TestBusySinceShowsAHungRound(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		_, table := one(nil)

@@ -55,6 +55,9 @@ type TableOptions[K comparable, V any] struct {
 	// Equal reports whether observed needs no change; default reflect.DeepEqual. It must be pure, and is called with the
 	// table locked.
 	Equal func(desired, observed V) bool
+	// Expected reports whether a difference comes from normal operation, such as what a deleted container leaves behind.
+	// It is corrected like any other, but does not count as drift; nil: none does. The rules for Equal apply.
+	Expected func(desired, observed V) bool
 	// Format prints a key and its value in plans; default "key: value" by fmt.
 	Format func(K, V) string
 	// Batch replaces Apply and Delete of the store, for stores that write many keys faster at once.

@@ -294,6 +294,9 @@ func (t *Table[K, V]) noteDrift(before view[K, V], applies, deletes []change[K, 
 	defer t.mu.Unlock()
 	drifted := map[K]bool{}
 	for _, c := range slices.Concat(applies, deletes) {
+		if c.op == Modify && t.opts.Expected != nil && t.opts.Expected(c.desired, *c.observed) {
+			continue
+		}
 		if a, d := t.diffKey(before, c.key, nil, nil); len(a)+len(d) == 0 || w.drifted[c.key] {
 			drifted[c.key] = true
 		}
