@@ -16,15 +16,15 @@ type hostPorts struct {
 	node node
 }
 
-func (p hostPorts) Faults(h nat.Host) (string, error) {
+func (p hostPorts) Faults(h nat.Host) (nat.Faults, error) {
 	faults, err := p.PortMap.Faults(h)
-	if faults != "" || err != nil {
+	if faults.Damaged || err != nil {
 		return faults, err
 	}
 
 	lost, err := p.lostLocalnet()
 	if lost {
-		faults = p.node.Bridge + " has lost route_localnet"
+		faults = nat.Faults{Text: p.node.Bridge + " has lost route_localnet", Damaged: true}
 	}
 	return faults, err
 }

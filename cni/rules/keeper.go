@@ -40,14 +40,14 @@ type Keeper struct {
 
 // state is the desired or observed state of a table.
 type state struct {
-	faults string // describes the differences between the table and the containers
+	faults nat.Faults // the differences between the table and the containers
 
 	// services counts the changes to the Service IPs that host ports must skip. Each one is a new desired state, because
 	// as drift it would raise alerts and be repaired with a back-off.
 	services uint64
 }
 
-func (s state) String() string { return cmp.Or(s.faults, "healthy") }
+func (s state) String() string { return cmp.Or(s.faults.Text, "healthy") }
 
 func tables() []string { return []string{nat.PortsTable, nat.MasqueradeTable, nat.MACsTable} }
 
@@ -64,7 +64,8 @@ func NewKeeper(c Config) (*Keeper, error) {
 
 	k := &Keeper{config: c, tables: map[string]*nft.Keeper{}}
 	k.target = reconcile.NewTable("rules of plugins", store{k}, reconcile.TableOptions[string, state]{
-		Format: func(table string, s state) string { return table + ": " + s.String() },
+		Expected: func(_, observed state) bool { return !observed.faults.Damaged },
+		Format:   func(table string, s state) string { return table + ": " + s.String() },
 	})
 
 	wanted := map[string]state{}
@@ -189,7 +190,7 @@ func (s store) Observe(ctx context.Context) (map[string]state, error) {
 	found := map[string]state{}
 	err := s.keeper.onNode(func(n node) error {
 		err := n.findFaults(ctx, found)
-		if err != nil || !slices.ContainsFunc(tables(), func(table string) bool { return found[table].faults != "" }) {
+		if err != nil || !slices.ContainsFunc(tables(), func(table string) bool { return found[table].faults.Text != "" }) {
 			return err
 		}
 

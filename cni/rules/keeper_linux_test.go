@@ -11,9 +11,11 @@ import (
 	"github.com/cnikit/cnikit/cni"
 	"github.com/cnikit/cnikit/cni/netif"
 	"github.com/cnikit/cnikit/cni/rules"
+	"github.com/cnikit/cnikit/internal/kernel/nat"
 	"github.com/cnikit/cnikit/internal/test/rig"
 	"github.com/cnikit/cnikit/internal/test/testenv"
 	"github.com/cnikit/cnikit/internal/wait"
+	"github.com/cnikit/cnikit/reconcile"
 )
 
 func TestRulesReturn(t *testing.T) {
@@ -83,6 +85,44 @@ func TestPortsOfADeadContainerBecomeFree(t *testing.T) {
 	n.keep()
 	n.kill(p)
 	rig.Await(t, "the port is free", func() bool { return !strings.Contains(n.saved(), "8080") })
+}
+
+// The keeper looks at the worst moments: within a DEL of portmap, and between the deletion of a link and of its rules.
+func TestDeletedContainersAreNotDrift(t *testing.T) {
+	forEachKind(t, func(t *testing.T, n *node) {
+		n.attach("stays", 8080)
+		deleted, dead := n.attach("deleted", 8081), n.attach("dead", 8082)
+		keeper := n.newKeeper()
+		engine, _ := rig.Start(t, reconcile.Options{Targets: []reconcile.Target{keeper.Target()}}, keeper.Watch)
+		repairs := func() uint64 { return rig.Repairs(t, engine) }
+		require.Zero(t, repairs())
+
+		locks := 0
+		lock := func() (unlock func(), err error) {
+			if locks++; locks == 2 { // only the UDP tombstones are left
+				require.Zero(t, repairs())
+				require.NoFileExists(t, n.config.Dir+"/cnikit_hostports@pods:deleted:eth0")
+			}
+			return n.lock()
+		}
+		n.In(func() error {
+			ports, err := nat.OpenPortMap()
+			require.NoError(t, err)
+			defer ports.Close()
+
+			ports.KeepRecords(n.config.Dir)
+			owner := nat.Owner{Network: "pods", ContainerID: deleted.id, IfName: "eth0"}
+			return ports.Change(lock, func() error { return ports.DeleteOwn(owner) })
+		})
+		require.Equal(t, 2, locks)
+
+		n.kill(dead)
+		require.Zero(t, repairs())
+		require.NotRegexp(t, "8081|dead", n.saved())
+
+		n.nft("flush map inet cnikit_hostports claims_ports4")
+		require.EqualValues(t, 1, repairs())
+	})
 }
 
 func TestContainersOfEarlierReleasesAreRecorded(t *testing.T) {

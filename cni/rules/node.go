@@ -13,7 +13,7 @@ import (
 // pluginTable is an nftables table that a plugin writes.
 type pluginTable interface {
 	KeepRecords(dir string)
-	Faults(nat.Host) (string, error)
+	Faults(nat.Host) (nat.Faults, error)
 	Repair(nat.Host) error
 	GC(network string, valid ...nat.Owner) error
 	Change(lock func() (unlock func(), err error), changes func() error) error
@@ -96,8 +96,8 @@ func (n node) findFaults(ctx context.Context, found map[string]state) error {
 	for _, table := range tables() {
 		found[table] = state{}
 		err = errors.Join(err, n.open(table, func(t pluginTable) error {
-			text, err := t.Faults(host)
-			found[table] = state{faults: text}
+			faults, err := t.Faults(host)
+			found[table] = state{faults: faults}
 			return err
 		}))
 	}

@@ -129,6 +129,14 @@ func (n *node) kill(p *pod) {
 	p.netns = n.t.TempDir() + "/gone" // the number in the old path may be given to another namespace
 }
 
+// lock takes the lock that plugins and keeper share.
+func (n *node) lock() (unlock func(), err error) {
+	ns, err := netif.Open(n.Path())
+	require.NoError(n.t, err)
+	n.t.Cleanup(ns.Close)
+	return ns.Lock(n.t.Context())
+}
+
 func (n *node) newKeeper() *rules.Keeper {
 	keeper, err := rules.NewKeeper(n.config)
 	require.NoError(n.t, err)

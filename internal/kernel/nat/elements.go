@@ -37,6 +37,15 @@ type Host struct {
 	Open string
 }
 
+// Faults are the differences between a table and a [Host]. The zero value means none.
+type Faults struct {
+	Text string
+
+	// Damaged is false if only records are due, or the leftovers of attachments that have ended. A DEL causes those,
+	// because it deletes the link before the rules.
+	Damaged bool
+}
+
 // These are the tables of attachments.
 const (
 	MasqueradeTable = "cnikit_masquerade"

@@ -48,7 +48,7 @@ func (m *Masquerade) KeepRecords(string) {}
 
 func (m *Masquerade) Record(Owner, Link) error { return errUnsupported }
 
-func (m *Masquerade) Faults(Host) (string, error) { return "", errUnsupported }
+func (m *Masquerade) Faults(Host) (Faults, error) { return Faults{}, errUnsupported }
 
 func (m *Masquerade) Repair(Host) error { return errUnsupported }
 

@@ -299,23 +299,24 @@ func (p *PortMap) releasePorts(unwanted func(element) bool) error {
 }
 
 // Faults is [table.Faults], with the mappings that differ from the claims, and outdated Service IPs.
-func (p *PortMap) Faults(h Host) (string, error) {
+func (p *PortMap) Faults(h Host) (Faults, error) {
 	if err := p.detectIPVS(); err != nil {
-		return "", err
+		return Faults{}, err
 	}
 
 	r, err := p.diff(h, h.Open != "")
 	if err != nil {
-		return "", err
+		return Faults{}, err
 	}
 
 	over, missing, err := p.diffMappings()
 	r.dead = append(r.dead, over...)
 	r.lost = append(r.lost, missing...)
+	r.strays = r.strays || len(over) > 0
 
 	out, in, servicesErr := p.diffServices()
 	r.services = len(out) + len(in)
-	return r.String(), errors.Join(err, servicesErr)
+	return r.faults(), errors.Join(err, servicesErr)
 }
 
 // Repair is [table.Repair]. It restores the rules even without a mapping, if an interface has route_localnet enabled.

@@ -11,6 +11,7 @@ import (
 type repair struct {
 	rules      bool      // the rules are missing, changed or switched off
 	dead, lost []element // to delete, and to add
+	strays     bool      // some of the dead elements are not leftovers of an attachment that has ended
 	services   int       // the number of Service IPs to delete or add
 
 	unrecorded map[string][]element // of running attachments, by comment
@@ -39,11 +40,16 @@ func (r repair) String() string {
 	return strings.Join(faults, ", ")
 }
 
-// Faults describes the changes that Repair would make; it is empty if there are none. Without the lock of the node it
-// may report the state in the middle of an ADD or DEL.
-func (t *table) Faults(h Host) (string, error) {
+// faults sums up the differences.
+func (r repair) faults() Faults {
+	return Faults{Text: r.String(), Damaged: r.rules || r.strays || len(r.lost) > 0 || r.services > 0}
+}
+
+// Faults returns the changes that Repair would make. Without the lock of the node it may report the state in the middle
+// of an ADD or DEL.
+func (t *table) Faults(h Host) (Faults, error) {
 	r, err := t.diff(h, false) // an unused table may be missing
-	return r.String(), err
+	return r.faults(), err
 }
 
 // Repair restores the rules and the recorded elements of running attachments, removes the elements of dead ones,
@@ -132,11 +138,15 @@ func (t *table) compareOwners(h Host, all []element) (repair, error) {
 		r.lost = append(r.lost, except(wanted, has[comment])...)
 		delete(has, comment)
 	}
+	r.strays = len(r.dead) > 0
 
 	// The remaining attachments have no valid record.
 	for comment, elements := range has {
 		mayRun := func(e element) bool { return isClaim(e.set) && h.MayRun(e.container()) }
-		if _, marked := r.links[comment]; marked && t.recordDir != "" {
+
+		// A DEL removes the tombstones last, in a transaction of their own. A record would bring them back.
+		inDel := !slices.ContainsFunc(elements, func(e element) bool { return !e.isTombstone() })
+		if _, marked := r.links[comment]; marked && !inDel && t.recordDir != "" {
 			r.unrecorded[comment] = elements
 		} else if !marked && (ended[comment] || !slices.ContainsFunc(elements, mayRun)) {
 			r.dead = append(r.dead, elements...)
