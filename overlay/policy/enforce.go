@@ -111,7 +111,8 @@ func New(c Config) (*Enforcer, error) {
 	e.kernel = newKernel(c)
 	e.kernel.desired, e.kernel.report, e.kernel.afterRead = e.Rules, e.record, e.runCatchUp
 	e.table = reconcile.NewTable("policy rules", e.kernel, reconcile.TableOptions[string, layout]{
-		Equal: layout.equal, Format: func(table string, l layout) string {
+		Equal: layout.equal, Expected: layout.onlyLinksChanged,
+		Format: func(table string, l layout) string {
 			elements := 0
 			for _, s := range l.Sets {
 				elements += len(s.Keys)

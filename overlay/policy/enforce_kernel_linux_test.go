@@ -16,6 +16,7 @@ import (
 	"golang.org/x/sys/unix"
 
 	"github.com/cnikit/cnikit/internal/kernel/nft"
+	"github.com/cnikit/cnikit/internal/test/rig"
 	"github.com/cnikit/cnikit/internal/test/testenv"
 )
 
@@ -129,6 +130,33 @@ func TestDriftIsRepaired(t *testing.T) {
 		r.run("nft", damage)
 		require.Eventually(t, func() bool { return r.read().Equal(want.Table) }, patience, 5*time.Millisecond, damage)
 		require.Len(t, r.run("nft", "list ruleset"), len(saved), damage) // the order of objects varies
+	}
+}
+
+// A pod's link goes before its Pod does, and changes the isolated ports without a change of the rules.
+func TestADeletedPodIsNotDrift(t *testing.T) {
+	for name, option := range map[string]func(*Config){"bridge": func(*Config) {}, "routed": routed} {
+		t.Run(name, func(t *testing.T) {
+			r := newTestNode(t, ownNode, option).wire()
+			r.enforce(Cluster{
+				Pods:     []Pod{podAt(db, "db"), podAt(web, "web")},
+				Policies: []Policy{{Namespace: shop().Pods[db].Namespace, Ingress: &Isolation{}, Egress: &Isolation{}}},
+			})
+			require.Zero(t, rig.Repairs(t, r.engine))
+
+			port := fmt.Sprint("port", db)
+			require.Contains(t, r.run("nft", "list ruleset"), port)
+			r.must(r.node.Conn.DelLink(r.node.Link(port)))
+			require.Zero(t, rig.Repairs(t, r.engine))
+			require.NotContains(t, r.run("nft", "list ruleset"), port)
+
+			damage := "flush set bridge cnikit_policy_cnikit egress_ports"
+			if r.config.Bridge == "" {
+				damage = "flush set inet cnikit_policy_cnikit " + egressLinks
+			}
+			r.run("nft", damage)
+			require.EqualValues(t, 1, rig.Repairs(t, r.engine))
+		})
 	}
 }
 

@@ -109,6 +109,7 @@ type layout struct {
 	nft.Table         // the sets of [isolatedPorts] are empty
 	bypassed     bool // bridged packets skip the rules
 	portsDrifted bool // the ports that the kernel isolates are not those of the isolated pods
+	portsIntact  bool // they are as we left them, so any difference comes from a pod's link
 
 	// epoch counts changes to isolated pods. Such a pod may have a new link even if its rules are the same.
 	epoch uint64
@@ -155,6 +156,13 @@ func (l *layout) noteChanges(touched map[netip.Addr]bool, written uint64) {
 
 func (l layout) equal(o layout) bool {
 	return l.bypassed == o.bypassed && l.portsDrifted == o.portsDrifted && l.epoch == o.epoch && l.Equal(o.Table)
+}
+
+// onlyLinksChanged reports whether the links of pods explain all that differs in an observed layout. A pod's link goes
+// away long before its Pod does.
+func (l layout) onlyLinksChanged(observed layout) bool {
+	observed.portsDrifted = !observed.portsIntact
+	return l.equal(observed)
 }
 
 // next returns the layout for new rules. It shares unchanged chains and peer sets with l.

@@ -259,7 +259,7 @@ func (k *kernel) observePorts(ctx context.Context, sets map[string]nft.Set, r *R
 	if k.noPortTable {
 		want = k.withoutPorts(want)
 	}
-	if err != nil || !(nft.Table{Sets: k.portSets}).Equal(nft.Table{Sets: want.sets()}) || !k.portTableMatches(want) {
+	if err != nil || !k.hasPorts(want) {
 		k.located = nil
 		return false
 	}
@@ -268,8 +268,12 @@ func (k *kernel) observePorts(ctx context.Context, sets map[string]nft.Set, r *R
 	return true
 }
 
-// portTableMatches reports whether the bridge-family table isolates exactly the ports in d.
-func (k *kernel) portTableMatches(d isolatedPorts) bool {
+// hasPorts reports whether k.portSets and the bridge-family table isolate exactly the ports in d.
+func (k *kernel) hasPorts(d isolatedPorts) bool {
+	if !(nft.Table{Sets: k.portSets}).Equal(nft.Table{Sets: d.sets()}) {
+		return false
+	}
+
 	var have nft.Table
 	err := k.bridgeTable.Do(func(w *nft.Conn) (err error) {
 		have, err = w.Read()
