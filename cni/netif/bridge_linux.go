@@ -9,6 +9,7 @@ import (
 	"time"
 
 	"github.com/vishvananda/netlink"
+	"golang.org/x/sys/unix"
 
 	"github.com/cnikit/cnikit/internal/kernel/nl"
 )
@@ -208,7 +209,7 @@ func (i Interface) SetPort(bridge Interface, o PortOptions) error {
 	}
 
 	if err := i.in.conn.SetMaster(port, master); err != nil {
-		return err
+		return explainFullBridge(err)
 	}
 
 	err = i.in.conn.SetBridgePort(port, nl.BridgePort{Hairpin: o.Hairpin, Isolated: o.Isolated})
@@ -223,6 +224,14 @@ func (i Interface) SetPort(bridge Interface, o PortOptions) error {
 		return errors.Join(err, i.in.conn.SetNoMaster(port))
 	}
 	return nil
+}
+
+// explainFullBridge adds the limit to the kernel's "exchange full".
+func explainFullBridge(err error) error {
+	if !errors.Is(err, unix.EXFULL) {
+		return err
+	}
+	return fmt.Errorf("%w; a Linux bridge has at most 1023 ports, so use the plugin ptp for more containers", err)
 }
 
 // Port returns the settings of the interface as a port. The error matches [ErrNotFound] when the
