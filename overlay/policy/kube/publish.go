@@ -155,8 +155,14 @@ func (p *Publisher) dueWrites() (writes []write) {
 	p.mu.Lock()
 	defer p.mu.Unlock()
 
+	attached := make(map[key][]*policy.Attachment, len(p.attachments))
+	for i, a := range p.attachments {
+		pod := key{a.Namespace, a.Name}
+		attached[pod] = append(attached[pod], &p.attachments[i])
+	}
+
 	for _, e := range p.pods {
-		addresses := p.unreportedIPs(e)
+		addresses := unreportedIPs(e, attached[entryKey(e)])
 		switch {
 		case e.published != nil && slices.Equal(e.published.addresses, addresses):
 		case addresses != nil && (p.needed[anyNamespace] || p.needed[e.Namespace]):
@@ -172,12 +178,12 @@ func (p *Publisher) dueWrites() (writes []write) {
 	return writes
 }
 
-// unreportedIPs returns the first IP of each family from the pod's latest attachment. It returns nil if the status
-// already lists one of the pod's attached IPs for a running sandbox.
-func (p *Publisher) unreportedIPs(e *entry) (addresses []netip.Addr) {
-	for _, a := range p.attachments {
+// unreportedIPs returns the first IP of each family from the latest of the attachments with the pod's name. It returns
+// nil if the status already lists one of the pod's attached IPs for a running sandbox.
+func unreportedIPs(e *entry, attachments []*policy.Attachment) (addresses []netip.Addr) {
+	for _, a := range attachments {
 		otherUID := a.UID != "" && e.UID != "" && a.UID != e.UID
-		if a.Namespace != e.Namespace || a.Name != e.Name || otherUID {
+		if otherUID {
 			continue
 		}
 
