@@ -145,18 +145,47 @@ func normalize(addresses []netip.Addr) (valid []netip.Addr) {
 
 func (x *index) setPod(p Pod) {
 	p.Addresses = normalize(p.Addresses)
-	if reflect.DeepEqual(x.pods[p.Namespace][p.Name], &p) {
+	old := x.pods[p.Namespace][p.Name]
+	if reflect.DeepEqual(old, &p) {
+		return
+	}
+
+	if old != nil && x.onlyAttachedIPsDiffer(*old, p) {
+		x.unlistPod(old)
+		x.listPod(&p)
 		return
 	}
 
 	x.deletePod(p)
-	x.pods.set(p.Namespace, p.Name, &p)
-	x.countPod(&p, +1)
+	x.listPod(&p)
+	x.touchPod(&p)
+}
+
+// onlyAttachedIPsDiffer reports whether two versions of a pod differ only in their claims to attached IPs, as when the
+// kubelet reports them. Attachments override such claims, so the rules stay the same.
+func (x *index) onlyAttachedIPsDiffer(old, p Pod) bool {
+	unattached := func(a netip.Addr) bool { return x.attached[a] == nil }
+	if slices.ContainsFunc(old.Addresses, unattached) || slices.ContainsFunc(p.Addresses, unattached) {
+		return false
+	}
+
+	old.Addresses, old.Since, old.Terminating = p.Addresses, p.Since, p.Terminating
+	return reflect.DeepEqual(old, p)
+}
+
+func (x *index) listPod(p *Pod) {
+	x.pods.set(p.Namespace, p.Name, p)
+	x.countPod(p, +1)
 	for _, a := range p.Addresses {
-		x.podsAt[a] = append(x.podsAt[a], &p)
+		x.podsAt[a] = append(x.podsAt[a], p)
 		slices.SortFunc(x.podsAt[a], precedence)
 	}
-	x.touchPod(&p)
+}
+
+func (x *index) unlistPod(p *Pod) {
+	x.pods.delete(p.Namespace, p.Name)
+	x.countPod(p, -1)
+	unlist(x.podsAt, p, p.Addresses)
 }
 
 func (x *index) deletePod(p Pod) {
@@ -172,9 +201,7 @@ func (x *index) deletePod(p Pod) {
 		}
 	}
 
-	x.pods.delete(p.Namespace, p.Name)
-	x.countPod(old, -1)
-	unlist(x.podsAt, old, old.Addresses)
+	x.unlistPod(old)
 	x.touchPod(old)
 }
 
@@ -220,7 +247,9 @@ func (x *index) deleteNamespace(n Namespace) {
 		}
 	}
 	for _, p := range x.pods[n.Name] {
-		x.touchPod(p)
+		for _, a := range p.Addresses {
+			x.touch(a)
+		}
 	}
 }
 

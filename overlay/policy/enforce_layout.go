@@ -377,23 +377,40 @@ func outputChain() nft.Chain {
 // addPods adds the verdict maps and sets that hold the isolated pod IPs of one family.
 func (l layout) addPods(f family) {
 	var hairpins []nft.Key
-	for _, w := range packetPaths() {
-		var jumps, isolated []nft.Key
-		chains := l.rules.isolated[w.direction]
-		for _, a := range slices.SortedFunc(maps.Keys(chains), netip.Addr.Compare) {
-			if key := string(a.AsSlice()); a.BitLen() == f.bits {
-				jumps = append(jumps, nft.Key{Bytes: key, Jump: w.name(chains[a].name)})
-				isolated = append(isolated, nft.Key{Bytes: key})
-				hairpins = append(hairpins, nft.Key{Bytes: key + key})
-			}
+	for d := range directions {
+		pods := f.jumps(l.rules.isolated[d])
+		isolated := make([]nft.Key, len(pods))
+		hairpins = slices.Grow(hairpins, len(pods))
+		for i, pod := range pods {
+			isolated[i].Bytes = pod.Bytes
+			hairpins = append(hairpins, nft.Key{Bytes: pod.Bytes + pod.Bytes})
 		}
+		l.Sets[f.isolated(d)] = nft.Set{Type: nft.SetType{}.Of(f.dest), Keys: isolated}
 
-		l.Sets[f.chains(w)] = nft.Set{Type: nft.SetType{Jumps: true}.Of(f.dest), Keys: jumps}
-		l.Sets[f.isolated(w.direction)] = nft.Set{Type: nft.SetType{}.Of(f.dest), Keys: isolated}
+		for _, w := range []packetPath{{direction: d}, {direction: d, replies: true}} {
+			jumps := slices.Clone(pods)
+			for i := range jumps {
+				jumps[i].Jump = w.name(jumps[i].Jump)
+			}
+			l.Sets[f.chains(w)] = nft.Set{Type: nft.SetType{Jumps: true}.Of(f.dest), Keys: jumps}
+		}
 	}
 
 	slices.SortFunc(hairpins, nft.Key.Compare)
 	l.Sets[f.hairpins()] = nft.Set{Type: nft.SetType{}.Of(f.source, f.dest), Keys: slices.Compact(hairpins)}
+}
+
+// jumps returns the sorted keys that lead from the family's pod IPs to their chains.
+func (f family) jumps(chains map[netip.Addr]*chain) []nft.Key {
+	keys := make([]nft.Key, 0, len(chains))
+	for a, c := range chains {
+		if a.BitLen() == f.bits {
+			keys = append(keys, nft.Key{Bytes: string(a.AsSlice()), Jump: c.name})
+		}
+	}
+
+	slices.SortFunc(keys, nft.Key.Compare)
+	return keys
 }
 
 func (l layout) addBridge(name string) {

@@ -6,6 +6,7 @@ import (
 	"net/netip"
 	"strings"
 	"testing"
+	"time"
 
 	"github.com/stretchr/testify/require"
 
@@ -97,6 +98,32 @@ func requireProblem(t testing.TB, e *Enforcer, code, subject string) string {
 	require.Equal(t, code, f.Code)
 	require.Equal(t, subject, f.Subject)
 	return f.Error()
+}
+
+func TestAReportOfAttachedIPsIsNotCompiled(t *testing.T) {
+	c := shop()
+	reported, pending := c.Pods[db], c.Pods[db]
+	pending.Addresses = nil
+	c.Pods[db] = pending
+	e := enforcerOf(t, c)
+	e.Attach(attachmentOf(reported))
+	rules := e.Rules()
+
+	reported.Since = time.Unix(1, 0)
+	e.Sink().Pods.Set(reported)
+	require.Same(t, rules, e.Rules())
+
+	relabeled := reported
+	relabeled.Labels = podAt(db, "other").Labels
+	e.Sink().Pods.Set(relabeled)
+	require.True(t, e.Rules().admits(other, db))
+
+	e.Sink().Pods.Set(pending, reported)
+	e.Detach(attachmentOf(reported).ID)
+	require.Equal(t, Compile("here", shop()).String(), e.Rules().String(), "the report counts without the attachment")
+
+	e.Sink().Pods.Set(pending)
+	require.Equal(t, Compile("here", c).String(), e.Rules().String())
 }
 
 func TestInvalidConfig(t *testing.T) {
