@@ -79,7 +79,7 @@ func (s mtuStore) podLinks(ctx context.Context, host *netif.Namespace) (pods []n
 	}
 
 	bridge := netif.Link{Index: -1} // not 0, which is the Master of a link without a bridge
-	peers := map[int]int{}
+	peers := make(map[int]int, len(links))
 	for _, link := range links {
 		if link.Name == s.bridge && link.Kind == "bridge" {
 			bridge = link
@@ -87,6 +87,7 @@ func (s mtuStore) podLinks(ctx context.Context, host *netif.Namespace) (pods []n
 		peers[link.Index] = link.Peer
 	}
 
+	pods = make([]netif.Link, 0, len(links))
 	for _, link := range links {
 		if !link.Paired() || !s.isPod(link, bridge) {
 			continue

@@ -158,6 +158,7 @@ func (r *routedPods) podLinks(ctx context.Context, host *netif.Namespace) (pods 
 		return nil, err
 	}
 
+	pods = make([]netif.Link, 0, len(links))
 	for _, link := range links {
 		owner, _ := netif.ParseOwner(link.Alias)
 		if owner.Plugin != pair.PTP || owner.Network != r.network || !link.Paired() || link.Master != 0 {

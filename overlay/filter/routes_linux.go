@@ -68,13 +68,14 @@ func (r *routes) allLinks(ctx context.Context) (all []link, err error) {
 		return nil, err
 	}
 
-	global := map[int][]netip.Addr{}
+	global := make(map[int][]netip.Addr, len(links))
 	for _, a := range addrs {
 		if addr := inet.Addr(a.IP); addr.IsGlobalUnicast() {
 			global[a.LinkIndex] = append(global[a.LinkIndex], addr)
 		}
 	}
 
+	all = make([]link, 0, len(links))
 	for _, l := range links {
 		a := l.Attrs()
 		all = append(all, link{addrs: global[a.Index], Link: netif.Link{

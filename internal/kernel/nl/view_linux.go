@@ -254,7 +254,7 @@ func (v *View) refreshLinks(c *Conn, changed map[int]time.Time) bool {
 	return true
 }
 
-// Addrs is [Conn.Addrs] from the snapshot. The addresses must not be changed, and their lifetimes may be outdated.
+// Addrs is [Conn.Addrs] from the snapshot. The result must not be changed, and its lifetimes may be outdated.
 func (v *View) Addrs(c *Conn, link netlink.Link, family int) ([]netlink.Addr, error) {
 	byName := link != nil && link.Attrs().Index == 0
 	if !v.covers(c.NS()) || byName || v.socket.control(v.drain) != nil {
@@ -262,6 +262,10 @@ func (v *View) Addrs(c *Conn, link netlink.Link, family int) ([]netlink.Addr, er
 	}
 
 	all, err := v.allAddrs(c)
+	if link == nil && family == netlink.FAMILY_ALL {
+		return all, err
+	}
+
 	var found []netlink.Addr
 	for _, a := range all {
 		ofLink := link == nil || a.LinkIndex == link.Attrs().Index
