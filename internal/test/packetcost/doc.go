@@ -1,6 +1,6 @@
 // Package packetcost measures the CPU that a packet between pods costs on the network of examples/bridge-vxlan,
-// relative to a replica of flannel's rules. With the same agents, BenchmarkPodStart and BenchmarkAgentCPU measure what
-// a new pod or node costs. It has only benchmarks and their tests; docs/reference/benchmarks.md has the results.
+// relative to a replica of flannel's rules. With the same agents, other benchmarks measure what a new pod or node
+// costs. It has only benchmarks and their tests; docs/reference/benchmarks.md has the results.
 //
 //	go test ./internal/test/packetcost -run '^$' -bench PacketTime -benchtime 1x -rows default,isolated
 //

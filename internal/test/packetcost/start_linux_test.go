@@ -22,7 +22,8 @@ import (
 )
 
 const (
-	fullNode = 110 // pods; the kubelet's default limit
+	fullNode  = 110 // pods; the kubelet's default limit
+	denseNode = 1000
 
 	// aftermath is the time in which a new pod causes events: a bridge reports a new port once more after 15 seconds.
 	aftermath = 16 * time.Second
@@ -80,6 +81,11 @@ func withReference(t testing.TB) *podNode {
 
 // withAgent returns a node as the chart installs it, in a cluster with so many other nodes.
 func withAgent(t testing.TB, peers int, objects ...fakeapi.Object) *podNode {
+	return withPlugin(t, "auto", peers, objects...)
+}
+
+// withPlugin is withAgent with another value of -plugin.
+func withPlugin(t testing.TB, plugin string, peers int, objects ...fakeapi.Object) *podNode {
 	r := newPodNode(t)
 	r.api.Put(objects...)
 	r.api.Put(fakeapi.Parse("Namespace", `{"metadata": {"name": "shop"}}`)...)
@@ -102,7 +108,7 @@ func withAgent(t testing.TB, peers int, objects ...fakeapi.Object) *podNode {
 	require.NoError(t, os.MkdirAll(r.runner.Path[0], 0o755))
 
 	args := append([]string{"run", "-node=own", "-bin-dir=/opt/cni/bin", "-resync=1h"}, chartFlags()...)
-	args = append(args, "-kubeconfig", r.api.Listen(r.NS.Do).Kubeconfig())
+	args = append(args, "-plugin="+plugin, "-kubeconfig", r.api.Listen(r.NS.Do).Kubeconfig())
 	r.agent = r.Launch(t, r.Logged(t, agent, append(args, strings.Fields(*agentFlag)...)...))
 	rig.Retry(t, "the agent is ready", func() (err error) {
 		require.False(t, r.agent.Ended(), "the agent has ended")
@@ -257,14 +263,25 @@ func (r *podNode) cpu() float64 {
 
 // BenchmarkAgentCPU reports what an idle agent uses, and what one more pod adds to that.
 func BenchmarkAgentCPU(b *testing.B) {
+	reportAgentCPU(b,
+		namedNode{"pods", withAgent(b, 2).fill(fullNode)},
+		namedNode{"isolated", withAgent(b, 2, isolation()).fill(fullNode)})
+}
+
+// BenchmarkDenseNode is BenchmarkAgentCPU with ptp, and about nine times as many pods.
+func BenchmarkDenseNode(b *testing.B) {
+	node := withPlugin(b, "ptp", 2).fill(denseNode)
+	node.api.Put(isolation()) // last, because isolated pods start more slowly
+	reportAgentCPU(b, namedNode{"isolated", node})
+}
+
+type namedNode struct {
+	name string
+	*podNode
+}
+
+func reportAgentCPU(b *testing.B, nodes ...namedNode) {
 	const events = 10
-	nodes := []struct {
-		name string
-		*podNode
-	}{
-		{"pods", withAgent(b, 2).fill(fullNode)},
-		{"isolated", withAgent(b, 2, isolation()).fill(fullNode)},
-	}
 	during := func(do func()) (used []float64, seconds float64) {
 		began := time.Now()
 		for _, n := range nodes {
