@@ -18,7 +18,7 @@ func TestOnlyOtherProgramsCauseRepairs(t *testing.T) {
 			r := newGateRig(t)
 			r.api.putJSON("NetworkPolicy", `{"metadata":{"namespace":"shop","name":"all"},
 				"spec":{"podSelector":{},"policyTypes":["Ingress","Egress"]}}`)
-			r.runWithPolicies("-plugin="+plugin, "-network-policy-own-node", "-resync=20ms")
+			r.runWithPolicies("-plugin="+plugin, "-network-policy-own-node", "-resync=50ms")
 
 			start := func(i int) *pod {
 				name := fmt.Sprint("p", i)
@@ -45,10 +45,13 @@ func TestOnlyOtherProgramsCauseRepairs(t *testing.T) {
 			r.awaitStatus(t, isSettled)
 			require.Zero(t, repairs(".*"))
 
-			r.do(t, "nft flush ruleset")
-			for _, target := range []string{"policy rules", "rules of plugins"} {
-				rig.Await(t, "a repair of "+target+" is counted", func() bool { return repairs(target) > 0 })
-			}
+			// A repair does not count if the rules are due to change anyway, as just after the last DEL.
+			rig.Await(t, "a flush is counted", func() bool {
+				r.do(t, "nft flush ruleset")
+				r.awaitOutput(t, "nft list tables", "inet cnikit_policy_cnikit", 1)
+				r.awaitOutput(t, "nft list tables", "inet cnikit_hostports", 1)
+				return repairs("policy rules") > 0 && repairs("rules of plugins") > 0
+			})
 		})
 	}
 }
