@@ -242,7 +242,7 @@ func checkDocument(doc []byte, command Command) error {
 // maxInput is the limit for standard input, in bytes. A GC request of this size lists more than 50,000 attachments.
 const maxInput = 16 << 20
 
-// versionRequestTime is how long VERSION waits for its request. People and scripts send none, and leave the stream open.
+// versionRequestTime is how long VERSION waits for its request. People and scripts send none, and leave stdin open.
 const versionRequestTime = 2 * time.Second
 
 // readRequest reads standard input, which is optional for VERSION.

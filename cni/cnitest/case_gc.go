@@ -27,7 +27,7 @@ func gcKeepsValid(p *caseEnv) {
 	alone := p.snapshot(a)
 	if p.target.Single {
 		p.needSuccess(p.gc(a))
-		p.mustNotDiffer(p.settledDiff(alone, a), "GC changes the state although the attachment is listed as valid (- removed)")
+		p.mustNotDiffer(p.settledDiff(alone, a), "GC changes the state although the attachment is valid (- removed)")
 		return
 	}
 

@@ -107,8 +107,8 @@ func (p *caseEnv) borrowed(a *attachment) map[string]*netlink.LinkAttrs {
 }
 
 // returnDevices gives the node its devices back, and reports whether the container had any. A real device cannot be
-// deleted: the kernel returns it from a dead namespace, and udev restores its name. The veth that stands in for it would
-// be destroyed instead, along with its peer.
+// deleted: the kernel returns it from a dead namespace, and udev restores its name. The veth that stands in for it
+// would be destroyed instead, along with its peer.
 func (p *caseEnv) returnDevices(a *attachment) bool {
 	devices := p.borrowed(a)
 	for name, link := range devices {

@@ -3,7 +3,6 @@ package cnitest_test
 import (
 	"context"
 	"errors"
-	"fmt"
 	"io/fs"
 	"os"
 	"path/filepath"
@@ -34,7 +33,7 @@ type vfPlugin struct {
 func (v vfPlugin) target(t *testing.T) cnitest.Target {
 	t.Helper()
 	cnitest.Need(t, "veth")
-	dir := t.TempDir()
+	dir, ip := t.TempDir(), testenv.Tool(t, "ip")
 	v.record = filepath.Join(dir, "owner")
 
 	p := cni.Plugin[anyConfig]{
@@ -43,7 +42,7 @@ func (v vfPlugin) target(t *testing.T) cnitest.Target {
 	}
 	return cnitest.Target{
 		Handler: p.Handler(), Single: true, Dirs: []string{dir},
-		Setup:  fmt.Sprintf("%[1]s link add vf0 type veth peer name pf0; %[1]s link add spare0 type veth", testenv.Tool(t, "ip")),
+		Setup:  ip + " link add vf0 type veth peer name pf0; " + ip + " link add spare0 type veth",
 		Config: []byte(`{"name": "net", "type": "vf", "deviceID": "0000:01:00.1"}`),
 	}
 }
@@ -209,7 +208,8 @@ func TestDeviceThatStaysInUse(t *testing.T) {
 	t.Parallel()
 	target := vfPlugin{fault: "keeps its record"}.target(t)
 	target.Dirs = nil
-	r := examineDevice(t, target, "^(protocol/result|add/after-del|faults/(lost-namespace|host-namespace|previous-empty))$")
+	r := examineDevice(t, target,
+		"^(protocol/result|add/after-del|faults/(lost-namespace|host-namespace|previous-empty))$")
 	assert.Equal(t, []string{"faults/lost-namespace"}, caught(r))
 }
 
@@ -224,7 +224,8 @@ func TestBrokenDevicePlugins(t *testing.T) {
 		"has no GC":           {"^gc/(silent|removes-stale)$", []string{"gc/removes-stale"}},
 		"collects everything": {"^gc/(silent|keeps-valid)$", []string{"gc/keeps-valid"}},
 		"destroys the device": {
-			"^(protocol/(result|arguments)|add/(after-del|valid-names)|del/(leaves-nothing|optional-variables)|faults/previous-empty)$",
+			"^(protocol/(result|arguments)|add/(after-del|valid-names)|" +
+				"del/(leaves-nothing|optional-variables)|faults/previous-empty)$",
 			[]string{"add/after-del"},
 		},
 		"keeps its record": { // which would block every ADD, on any node

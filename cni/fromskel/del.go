@@ -48,7 +48,7 @@ func wrapDel[C any](fn callback, supported []string) func(context.Context, *cni.
 }
 
 // del runs a DEL callback. If the namespace no longer exists, the callback gets its path as with skel, because some
-// find their device or record by it. Others expect an empty path then, and get it once they have failed to open this one.
+// find their device or record by it. Others expect an empty path, and get it once they have failed to open this one.
 func del[C any](r *cni.Request[C], c call, fn callback) error {
 	if !r.NetNS.Gone || !leadsNowhere(r.NetNS.Path) {
 		return run(c, fn)

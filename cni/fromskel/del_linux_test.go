@@ -123,7 +123,8 @@ func runProgram(t *testing.T, name string, env ...string) (answer cni.Error, cal
 
 	cmd := exec.CommandContext(t.Context(), self)
 	cmd.Args, cmd.Dir, cmd.Stdin = []string{name}, t.TempDir(), strings.NewReader(plainConfig)
-	cmd.Env = append([]string{"GORACE=atexit_sleep_ms=0", "CNI_COMMAND=DEL", "CNI_CONTAINERID=c1", "CNI_IFNAME=net1"}, env...)
+	cmd.Env = append([]string{"GORACE=atexit_sleep_ms=0", "CNI_COMMAND=DEL", "CNI_CONTAINERID=c1", "CNI_IFNAME=net1"},
+		env...)
 	if out, err := cmd.Output(); err != nil {
 		require.NoError(t, json.Unmarshal(out, &answer), "%s", err)
 	}
@@ -235,9 +236,9 @@ func TestOnlyAnErrorAboutTheNamespaceRepeatsDel(t *testing.T) {
 		&os.PathError{Op: "open", Path: path, Err: syscall.ENOENT},
 		fmt.Errorf("get namespace: %w", syscall.ENOENT),
 		errors.New(`failed to open netns "/run/netns/gone": failed to Statfs "/run/netns/gone": no such file or directory`),
-		errors.New("/usr/bin/nsenter: cannot open /run/netns/gone: No such file or directory\n"),
+		fmt.Errorf("/usr/bin/nsenter: %s", "cannot open /run/netns/gone: No such file or directory\n"),
 		errors.New(`Cannot open network namespace "gone": No such file or directory`),
-		errors.New("pod default/web has no namespace /run/netns/gone."),
+		types.NewError(types.ErrInternal, "pod default/web has no namespace /run/netns/gone.", ""),
 		types.NewError(types.ErrInvalidNetNS, "bad namespace", path),
 	} {
 		assert.Equal(t, []string{path, ""}, netnsOfDel(t, path, err), err)

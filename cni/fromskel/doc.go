@@ -14,7 +14,7 @@
 // libraries. The prevResult in StdinData has the version of the configuration, which version.ParsePrevResult requires;
 // on DEL, a prevResult that it cannot read is omitted. Args has only the pieces that are KEY=value, because
 // types.LoadArgs refuses others. Netns is empty on DEL if the path exists but is not the container's namespace: the
-// host's own, where DEL must not clean up, or the plain file that a lost mount leaves, which most callbacks fail to open.
+// host's own, where DEL must not clean up, or the plain file that a lost mount leaves, which callbacks fail to open.
 //
 // The variables of the protocol are also in the environment of the process while a callback runs, because libraries
 // such as invoke read them there.

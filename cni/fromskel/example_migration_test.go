@@ -99,7 +99,7 @@ func viaCnikit(command cni.Command, args *skel.CmdArgs) error {
 		Command: command, ContainerID: args.ContainerID, NetNS: args.Netns, IfName: args.IfName, Args: args.Args,
 		Path: filepath.SplitList(os.Getenv("CNI_PATH")), Env: os.Environ(), Config: args.StdinData,
 	})
-	os.Stdout.Write(out)
+	fmt.Print(string(out))
 	return err
 }
 
