@@ -151,7 +151,7 @@ AREAS    := cnitest cni datapath overlay agent rest
 HOST     := $(AREAS) extension
 GUESTS   := $(addprefix oldest-,$(AREAS:agent=agent-1 agent-2)) middle-datapath flowtable bare arm64
 CLUSTERS := e2e kubernetes policy outages procedures flannel generated dropin kubectl kind release
-SOAK     := $(HOST) $(GUESTS) $(CLUSTERS) api newest fuzz peers conformance
+SOAK     := $(HOST) $(GUESTS) $(CLUSTERS) history api newest fuzz peers conformance
 
 # $(call except,PACKAGES,OTHERS) lists packages.
 except = $$($(GO) list $(1) | grep -vxFf <($(GO) list $(2)))
@@ -170,7 +170,7 @@ soak-%-datapath:                  PACKAGES = $(BPF_PACKAGES)
 soak-overlay soak-oldest-overlay: PACKAGES = $(call except,./overlay/...,./overlay/agent/...)
 soak-agent:                       PACKAGES = ./overlay/agent/...
 soak-oldest-agent-%:              PACKAGES = ./overlay/agent/...
-soak-rest:                        PACKAGES = $(call except,./...,./cni/... ./overlay/... $(BPF_PACKAGES))
+soak-rest:                        PACKAGES = $(call except,./...,./cni/... ./overlay/... $(BPF_PACKAGES) ./internal/test/history)
 soak-oldest-rest:                 PACKAGES = $(call except,./...,./cni/... ./overlay/... $(BPF_PACKAGES) $(BUILD_PACKAGES))
 
 # The agent's tests take more than an hour in guests, so two parts divide them by name.
@@ -222,6 +222,8 @@ $(GUESTS:%=soak-%):
 	CGO_ENABLED=0 $(GO) build -o $(CACHE)/ ./internal/test/guest/kerneltier
 	$(GUEST_ENV) CNIKIT_KERNEL=$(call kernels,$(@:soak-%=%)) CGO_ENABLED=0 timeout 1h $(GO) test -v -vet=off -exec $(CURDIR)/$(CACHE)/kerneltier \
 		-p 2 -parallel 4 -timeout 1h -skip '$(SKIP)' $(TESTFLAGS) $(PACKAGES)
+soak-history:
+	CNIKIT_SCALE=$(SOAK_SCALE) $(GO) test -v -count=1 -parallel 4 -timeout 1h $(TESTFLAGS) ./internal/test/history
 soak-api:
 	scripts/api.sh $$(scripts/releases.sh)
 soak-newest:

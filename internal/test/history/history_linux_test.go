@@ -1,0 +1,220 @@
+package history
+
+import (
+	"context"
+	"fmt"
+	"net/netip"
+	"os"
+	"strings"
+	"sync"
+	"testing"
+	"time"
+
+	"github.com/cnikit/cnikit/cni/cnitest"
+	"github.com/cnikit/cnikit/internal/test/rig"
+	"github.com/cnikit/cnikit/internal/test/testenv"
+	"github.com/cnikit/cnikit/internal/wait"
+)
+
+func TestHistories(t *testing.T) {
+	testenv.Soak(t, "history")
+	images := buildImages(t)
+
+	for seed := 1; seed <= testenv.Scale(t, 2); seed++ {
+		t.Run(fmt.Sprintf("%03d", seed), func(t *testing.T) {
+			t.Parallel()
+			newHistory(t, images).run(generate(seed))
+		})
+	}
+}
+
+// TestReplay plays the steps in the file that CNIKIT_HISTORY names, if it is set.
+func TestReplay(t *testing.T) {
+	testenv.Soak(t, "history")
+
+	if path := os.Getenv("CNIKIT_HISTORY"); path != "" {
+		newHistory(t, buildImages(t)).run(readSteps(t, path))
+	}
+}
+
+// A history is a cluster on which steps are played. The test's goroutine plays them and owns the nodes, while each pod
+// has a goroutine that acts as its kubelet.
+type history struct {
+	t       *testing.T
+	ctx     context.Context // ends at the first failure
+	cancel  context.CancelFunc
+	running sync.WaitGroup
+
+	api          apiServer
+	underlay     *cnitest.Underlay
+	wire         *rig.Host // has the underlay's bridge
+	images       [2]image  // of this tree and of the last release
+	backendFlags []string
+	nodes        map[string]*node
+
+	mu        sync.Mutex // guards the rest, and all pods and sandboxes
+	model     *model
+	pods      []*pod     // all that were ever created
+	sandboxes []*sandbox // the same, and the outside host
+	arrivals  map[flow]arrival
+	journal   strings.Builder
+	counts    map[string]int
+}
+
+func newHistory(t *testing.T, images [2]image) *history {
+	testenv.Kernel(t, testenv.VXLAN, testenv.IFB)
+	testenv.BridgeNetfilter(t)
+	for _, tool := range []string{"ip", "nft", "nsenter", "setpriv", "strace"} {
+		testenv.Tool(t, tool)
+	}
+
+	h := &history{
+		t: t, api: newAPIServer(t), images: images, nodes: map[string]*node{},
+		model: newModel(), arrivals: map[flow]arrival{}, counts: map[string]int{},
+	}
+	h.ctx, h.cancel = context.WithCancel(t.Context())
+	h.underlay, h.wire = rig.NewUnderlay(t, 1500)
+
+	for i, namespace := range namespaces {
+		h.setTeam(namespace, teams[i%len(teams)])
+	}
+	return h
+}
+
+func (h *history) run(steps []step) {
+	defer h.end()
+	h.addOutsideHost()
+	h.running.Go(h.chatter)
+
+	for _, s := range steps {
+		h.mu.Lock()
+		fmt.Fprintf(&h.journal, "%s  # %s\n", encode(s), timestamp())
+		h.counts["steps"]++
+		h.mu.Unlock()
+
+		h.play(s)
+		wait.Sleep(h.ctx, time.Duration(s.Pause)*time.Millisecond)
+		if h.ctx.Err() != nil {
+			return
+		}
+	}
+}
+
+func (h *history) play(s step) {
+	n := h.nodes[s.Node]
+
+	switch s.Do {
+	case "backend": // before the nodes join
+		if s.How == "wireguard" {
+			h.useWireGuard()
+		}
+	case "join":
+		h.nodes[s.Node] = h.newNode(s.Node, s.How)
+	case "agent":
+		n.setAgent(s.How)
+	case "release":
+		n.changeRelease()
+	case "api":
+		n.setAPI(s.How)
+	case "damage":
+		n.damage(s.How)
+	case "disk":
+		n.setDisk(s.How)
+	case "reboot":
+		n.reboot()
+	case "heal":
+		h.heal()
+	default:
+		h.changeWorkload(s)
+	}
+}
+
+// changeWorkload plays the steps that the model follows. It holds the lock, so that no packet is judged in between.
+func (h *history) changeWorkload(s step) {
+	h.mu.Lock()
+	defer h.mu.Unlock()
+
+	switch p := h.podNamed(s.Name); {
+	case s.Do == "policy":
+		h.model.apply(s.Policy)
+		h.api.applyPolicy(s.Policy)
+	case s.Do == "team":
+		h.setTeam(s.Name, s.How)
+	case s.Do == "start":
+		if p != nil { // as if a StatefulSet replaced a force-deleted pod
+			p.stop(forced, nil)
+		}
+		h.startPod(s)
+	case p == nil || p.ending != "":
+	case s.Do == "label":
+		p.setApp(s.How)
+	case s.Do == "restart":
+		p.restart(s.Hit)
+	case s.Do == "stop":
+		p.stop(s.How, s.Hit)
+	default:
+		h.t.Fatalf("unknown step %q", s.Do)
+	}
+}
+
+func (h *history) useWireGuard() {
+	h.backendFlags = []string{"-backend=wireguard", "-advertise", "-wireguard-pod-ranges=10.244.0.0/16,fd00::/24"}
+	if testenv.Probe(testenv.WireGuard) != nil {
+		h.backendFlags = append(h.backendFlags, "-wireguard-userspace", testenv.WireGuardGo(h.t))
+	}
+	h.watchUnderlay()
+}
+
+func (h *history) setTeam(namespace, team string) {
+	h.model.teams[namespace] = append(h.model.teams[namespace], team)
+	h.api.putNamespace(namespace, team)
+}
+
+// addOutsideHost adds a machine that is no node. It is also the nodes' default gateway, but forwards nothing.
+func (h *history) addOutsideHost() {
+	host := rig.NewHost(h.t)
+	host.Join(h.underlay, outsideIP+"/24", outsideIPv6+"/64")
+
+	h.mu.Lock()
+	defer h.mu.Unlock()
+	outside := h.newSandbox(h.ctx, nil, host.Namespace)
+	outside.start([]netip.Addr{netip.MustParseAddr(outsideIP)})
+}
+
+// fail ends the history. Only the first failure is reported, because the others tend to follow from it.
+func (h *history) fail(format string, args ...any) {
+	if h.ctx.Err() == nil {
+		h.t.Errorf("%s %s", timestamp(), fmt.Sprintf(format, args...))
+		h.cancel()
+	}
+}
+
+// note adds a comment to the journal, and counts it.
+func (h *history) note(kind, format string, args ...any) {
+	h.mu.Lock()
+	defer h.mu.Unlock()
+
+	if h.ctx.Err() == nil {
+		text := strings.ReplaceAll(fmt.Sprintf(format, args...), "\n", "; ")
+		fmt.Fprintf(&h.journal, "# %s %s: %s\n", timestamp(), kind, text)
+		h.counts[kind]++
+	}
+}
+
+// timestamp has the precision of the agents' logs.
+func timestamp() string { return time.Now().Format("15:04:05.000") }
+
+func (h *history) end() {
+	h.cancel()
+	h.mu.Lock()
+	for _, s := range h.sandboxes {
+		s.stop()
+	}
+	h.mu.Unlock()
+	h.running.Wait()
+
+	h.t.Log(h.counts)
+	if h.t.Failed() {
+		h.t.Logf("to replay %s, save these lines in a file, and name it in CNIKIT_HISTORY:\n%s", h.t.Name(), &h.journal)
+	}
+}

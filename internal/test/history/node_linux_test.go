@@ -1,0 +1,218 @@
+package history
+
+import (
+	"context"
+	"fmt"
+	"net/netip"
+	"os"
+	"os/exec"
+	"path/filepath"
+	"regexp"
+	"slices"
+	"strings"
+	"sync"
+	"sync/atomic"
+	"syscall"
+	"testing"
+
+	"github.com/stretchr/testify/require"
+
+	"github.com/cnikit/cnikit/internal/test/fakeapi"
+	"github.com/cnikit/cnikit/internal/test/rig"
+	"github.com/cnikit/cnikit/internal/test/testenv"
+)
+
+// An image is a directory with the agent and the plugins of a commit, and the flags in that commit's manifest.
+type image struct {
+	dir   string
+	flags []string
+}
+
+// buildImages returns the images of this tree and of the last release.
+func buildImages(t *testing.T) [2]image {
+	testenv.RealRoot(t)
+
+	const example = "../../../examples/bridge-vxlan/"
+	this := newImage(t, testenv.Build(t, example+"cnikit-agent"), testenv.Build(t, example+"cnikit-bridge"),
+		example+"deploy/cnikit.yaml")
+
+	old := testenv.Released(t, testenv.LastRelease(t), `cd examples/bridge-vxlan
+		go build -ldflags=-w -o "$BIN/" ./cnikit-agent ./cnikit-bridge; cp deploy/cnikit.yaml "$BIN"`)
+	return [2]image{this, newImage(t, old+"/cnikit-agent", old+"/cnikit-bridge", old+"/cnikit.yaml")}
+}
+
+func newImage(t *testing.T, agent, plugins, manifest string) image {
+	i := image{dir: t.TempDir()}
+	require.NoError(t, exec.CommandContext(t.Context(), "cp", agent, plugins, i.dir).Run())
+	for _, name := range []string{"ptp", "ipam", "portmap", "bandwidth", "loopback", "notices"} {
+		require.NoError(t, os.Symlink("cnikit-bridge", filepath.Join(i.dir, "cnikit-"+name)))
+	}
+
+	text, err := os.ReadFile(manifest)
+	require.NoError(t, err)
+	for _, match := range regexp.MustCompile(`(?m)^ +- (-[a-z]\S*)`).FindAllSubmatch(text, -1) {
+		i.flags = append(i.flags, string(match[1]))
+	}
+	require.Contains(t, i.flags, "-network-policy-publish")
+	return i
+}
+
+const outsideIP, outsideIPv6 = "192.0.2.100", "2001:db8::100"
+
+// A node is what survives a reboot.
+type node struct {
+	h       *history
+	name    string
+	number  int
+	ip      netip.Addr
+	plugin  string
+	dir     string // has its /etc, /opt and /var/lib
+	cache   string // of its container runtime
+	machine atomic.Pointer[machine]
+
+	release   int // an index of history.images
+	diskFault string
+
+	// These are guarded by history.mu.
+	noRules, noRoutes exposure
+	lostDELs          bool // since the node last healed
+}
+
+// A machine is a node from one boot to the next.
+type machine struct {
+	*rig.Node
+	ctx      context.Context
+	powerOff context.CancelFunc
+	calls    sync.RWMutex // each running plugin holds it for reading
+
+	api       *fakeapi.Endpoint
+	apiDown   bool
+	agent     *rig.Process // nil after a kill
+	agentRuns bool
+}
+
+func (h *history) newNode(name, plugin string) *node {
+	n := &node{h: h, name: name, plugin: plugin, dir: testenv.RealTempDir(h.t), cache: h.t.TempDir()}
+	n.number = len(h.nodes) + 1
+	n.ip = netip.AddrFrom4([4]byte{192, 0, 2, byte(n.number)})
+
+	// With 13 IPs in a Pod CIDR, they are soon reused.
+	cidrs := []string{fmt.Sprintf("10.244.%d.0/28", n.number), fmt.Sprintf("fd00:%d::/124", n.number)}
+	h.api.put("Node", object{
+		"metadata": object{"name": name, "uid": "node-" + name},
+		"spec":     object{"podCIDRs": cidrs},
+		"status":   object{"addresses": []object{{"type": "InternalIP", "address": n.ip}}},
+	})
+
+	n.boot()
+	return n
+}
+
+func (n *node) mac() string { return fmt.Sprintf("02:00:00:00:00:%02x", n.number) }
+
+// bootScript gives a node small file systems that can fill up. The one for /var/lib/cni is saved before a reboot.
+// Without default routes, a packet that misses the tunnel could not leave unencrypted.
+const bootScript = `
+	mkdir -p /run/cnikit /run/netns /run/wireguard /var/lib/cni /var/lib/saved
+	for dir in /run/cnikit /var/lib/cni; do mount -t tmpfs -o mode=755,size=4m,nr_inodes=10000 tmpfs $dir; done
+	cp -a /var/lib/saved/. /var/lib/cni
+	rm -r /var/lib/saved
+
+	cat /proc/sys/kernel/random/uuid >/run/boot_id
+	mount --bind /run/boot_id /proc/sys/kernel/random/boot_id
+
+	ip link set eth0 address $1
+	ip route add default via ` + outsideIP + `
+	ip route add default via ` + outsideIPv6
+
+func (n *node) boot() {
+	t := n.h.t
+	m := &machine{Node: rig.NewNode(t, n.h.underlay,
+		n.ip.String()+"/24", fmt.Sprintf("2001:db8::%d/64", n.number), fmt.Sprintf("fe80::%d/64", n.number))}
+	m.ctx, m.powerOff = context.WithCancel(n.h.ctx)
+
+	m.Dir = n.dir
+	require.NoError(t, os.RemoveAll(filepath.Join(n.dir, "run")))
+	m.Isolate(t)
+	out, err := m.shell(bootScript, n.mac())
+	require.NoError(t, err, out)
+
+	m.api = n.h.api.Listen(m.NS.Do)
+	n.machine.Store(m)
+	if strings.HasPrefix(n.diskFault, "data") { // /run starts empty
+		n.setDisk(n.diskFault)
+	}
+	n.setAgent("run")
+
+	// An agent that cannot create its lock exits, and this test has no kubelet to restart it. The file then stays.
+	rig.Await(t, "the agent has its lock", func() bool {
+		_, err := m.shell("ls /run/cnikit/*-agent-*.lock")
+		return err == nil
+	})
+}
+
+// shutdownScript loses the agent's records of pods, because these are written without fsync.
+const shutdownScript = `
+	ip link del eth0
+	cp -a /var/lib/cni /var/lib/saved
+	rm -f /var/lib/saved/filler
+	find /var/lib/saved -path '*/.cnikit-agent/*/*.json' -exec truncate -s 0 {} +`
+
+// reboot cuts the power, so no program gets to finish its work.
+func (n *node) reboot() {
+	m := n.machine.Load()
+
+	n.h.mu.Lock()
+	m.powerOff()
+	for _, s := range n.h.sandboxes {
+		if s.node() == n {
+			s.stop()
+		}
+	}
+	n.h.mu.Unlock()
+
+	n.setAgent("kill")
+	n.setAPI("down")
+	m.calls.Lock()
+	out, err := m.shell(shutdownScript)
+	m.calls.Unlock()
+	require.NoError(n.h.t, err, out)
+
+	n.h.mu.Lock()
+	n.noRules.end()
+	n.noRoutes.end()
+	n.h.mu.Unlock()
+
+	n.boot()
+}
+
+// shell runs a script on the node until a command fails, and returns its output.
+func (m *machine) shell(script string, args ...string) (string, error) {
+	var out []byte
+	err := m.Do(func() (err error) {
+		out, err = exec.Command("sh", append([]string{"-ec", script, "sh"}, args...)...).CombinedOutput()
+		return err
+	})
+	return string(out), err
+}
+
+// containerScript runs the agent with the chart's capabilities. It is the first process of a PID namespace, so
+// wireguard-go ends with it.
+const containerScript = `
+	mount -t proc proc /proc
+	mount --bind /run/boot_id /proc/sys/kernel/random/boot_id
+	exec setpriv --inh-caps=-all --bounding-set=-all,+net_admin,+net_raw,+dac_override "$@"`
+
+func (n *node) agentProgram() string { return filepath.Join(n.h.images[n.release].dir, "cnikit-agent") }
+
+func (n *node) startAgent() {
+	t, m := n.h.t, n.machine.Load()
+
+	args := slices.Concat([]string{"-ec", containerScript, "sh", n.agentProgram(), "run"}, n.h.images[n.release].flags,
+		n.h.backendFlags, []string{"-node", n.name, "-plugin", n.plugin, "-bandwidth", "-kubeconfig", m.api.Kubeconfig()})
+
+	cmd := m.Logged(t, "sh", args...)
+	cmd.Env = append(cmd.Environ(), "KUBE_FEATURE_WatchListClient=true")
+	cmd.SysProcAttr = &syscall.SysProcAttr{Cloneflags: syscall.CLONE_NEWPID | syscall.CLONE_NEWNS}
+	m.agent = m.Launch(t, cmd)
+}
