@@ -80,14 +80,17 @@ func (g *guard) layout(prefixSets map[prefixSet]bool) nft.Table {
 
 	byName := func(a, b prefixSet) int { return cmp.Compare(a.name(), b.name()) } // "own" comes first
 	for _, s := range slices.SortedFunc(maps.Keys(prefixSets), byName) {
-		family, field := byte(unix.NFPROTO_IPV4), nft.Dest4
+		family, field, nextHop := byte(unix.NFPROTO_IPV4), nft.Dest4, nft.NextHop4
 		if s.family == 6 {
-			family, field = unix.NFPROTO_IPV6, nft.Dest6
+			family, field, nextHop = unix.NFPROTO_IPV6, nft.Dest6, nft.NextHop6
 		}
 		sets[s.name()] = nft.Set{Type: nft.SetType{}.Of(field)}
 
 		match := slices.Concat(nft.Is(nft.Family, family), nft.In(s.name(), field.Prefix(s.bits)))
 		if s.own {
+			// If the route to a local pod is gone, its packets would follow the default route.
+			viaGateway := nft.NotIn(s.name(), nextHop.Prefix(s.bits))
+			rules = append(rules, nft.NewRule("no route to the pod", match, viaGateway, nft.Drop()))
 			rules = append(rules, nft.NewRule("pods of this node", match, nft.Accept()))
 		} else {
 			rules = append(rules, nft.NewRule("never in clear", match, nft.Drop()))

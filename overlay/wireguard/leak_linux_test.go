@@ -299,3 +299,18 @@ func TestPodRangesCoverUnknownNodes(t *testing.T) {
 		})
 	}
 }
+
+// Without a route to its own pod, a node would pass the decrypted packets on to its default gateway.
+func TestPacketsForALocalPodStayOnTheNode(t *testing.T) {
+	c, w := newCluster(t), &wiretap{t: t}
+	a, b := c.add(), c.add()
+	c.start(a, b)
+	a.reaches(b)
+
+	require.NoError(t, b.Conn.DelLink(b.Link("pod0")))
+	w.listen(b, b.config.Device, &w.offered)
+	w.listen(b, "eth0", &w.clear)
+	w.send(a, b)
+	w.linger()
+	assert.Zero(t, w.clear.Load())
+}

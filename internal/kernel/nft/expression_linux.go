@@ -201,7 +201,7 @@ func load(fields ...Field) (list Expr) {
 // An origin is the expression that reads a field.
 type origin struct {
 	name              string // "meta", "fib", "rt", "ct" or "payload"
-	key, offset, size uint32 // for "payload", key selects the header; the others use only key
+	key, offset, size uint32 // for "payload", key selects the header; the others use key, and size for a prefix
 }
 
 func (f Field) origin() origin {
@@ -223,8 +223,8 @@ func (f Field) origin() origin {
 		Mark:            {name: "meta", key: unix.NFT_META_MARK},
 		DestType:        {name: "fib", key: unix.NFT_FIB_RESULT_ADDRTYPE},
 		ReverseLink:     {name: "fib", key: unix.NFT_FIB_RESULT_OIF},
-		NextHop4:        {name: "rt", key: unix.NFT_RT_NEXTHOP4},
-		NextHop6:        {name: "rt", key: unix.NFT_RT_NEXTHOP6},
+		NextHop4:        {name: "rt", key: unix.NFT_RT_NEXTHOP4, size: net.IPv4len},
+		NextHop6:        {name: "rt", key: unix.NFT_RT_NEXTHOP6, size: net.IPv6len},
 		State:           {name: "ct", key: unix.NFT_CT_STATE},
 		Status:          {name: "ct", key: unix.NFT_CT_STATUS},
 		Direction:       {name: "ct", key: unix.NFT_CT_DIRECTION},

@@ -36,6 +36,7 @@ func TestRulesAreEqualByTheirExpressions(t *testing.T) {
 		{`iifname != "lo"`, []nft.Expr{nft.IsNot(nft.InLink, nft.LinkName("lo")...)}},
 		{"fib saddr . iif oif != 0", []nft.Expr{nft.IsNot(nft.ReverseLink, 0, 0, 0, 0)}},
 		{"rt ip nexthop != 0.0.0.0", []nft.Expr{nft.IsNot(nft.NextHop4, 0, 0, 0, 0)}},
+		{"rt ip nexthop & 255.255.255.0 @s", []nft.Expr{nft.In("s", nft.NextHop4.Prefix(24))}},
 		{"rt ip6 nexthop != ::", []nft.Expr{nft.IsNot(nft.NextHop6, make([]byte, 16)...)}},
 		{"fib daddr type != unspec", []nft.Expr{nft.IsNot(nft.DestType, 0, 0, 0, 0)}},
 		{"tcp dport 80 notrack", []nft.Expr{tcp, nft.Is(nft.Port, 0, 80), nft.NoTrack()}},
