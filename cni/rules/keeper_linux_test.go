@@ -99,7 +99,8 @@ func TestDeletedContainersAreNotDrift(t *testing.T) {
 
 		locks := 0
 		lock := func() (unlock func(), err error) {
-			if locks++; locks == 2 { // only the UDP tombstones are left
+			locks++
+			if locks == 2 { // only the UDP tombstones are left
 				require.Zero(t, repairs())
 				require.NoFileExists(t, n.config.Dir+"/cnikit_hostports@pods:deleted:eth0")
 			}
