@@ -118,6 +118,9 @@ func TestDeletedContainersAreNotDrift(t *testing.T) {
 		require.Equal(t, 2, locks)
 
 		n.kill(dead)
+		rig.Await(t, "the dead container's rules are gone", func() bool {
+			return repairs() > 0 || !strings.Contains(n.saved(), "dead")
+		})
 		require.Zero(t, repairs())
 		require.NotRegexp(t, "8081|dead", n.saved())
 

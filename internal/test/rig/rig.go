@@ -91,12 +91,14 @@ func Settle(t testing.TB, engine *reconcile.Engine) {
 // Repairs makes a running engine observe all targets, and then returns how many repairs of drift they have counted.
 func Repairs(t testing.TB, engine *reconcile.Engine) (count uint64) {
 	t.Helper()
-	began := time.Now()
-	outdated := func(s reconcile.TargetStatus) bool { return s.LastLook.Before(began) }
-	Await(t, "all targets are observed", func() bool {
-		engine.Trigger()
-		return !slices.ContainsFunc(engine.Status().Targets, outdated)
-	})
+	for range 2 { // the first observation may have started before the call
+		began := time.Now()
+		outdated := func(s reconcile.TargetStatus) bool { return s.LastLook.Before(began) }
+		Await(t, "all targets are observed", func() bool {
+			engine.Trigger()
+			return !slices.ContainsFunc(engine.Status().Targets, outdated)
+		})
+	}
 	Await(t, "the round ends", func() bool { return engine.Status().BusySince.IsZero() })
 
 	for _, s := range engine.Status().Targets {
