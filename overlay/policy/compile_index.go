@@ -169,7 +169,9 @@ func (x *index) onlyAttachedIPsDiffer(old, p Pod) bool {
 		return false
 	}
 
-	old.Addresses, old.Since, old.Terminating = p.Addresses, p.Since, p.Terminating
+	old.Addresses = p.Addresses
+	old.Since = p.Since
+	old.Terminating = p.Terminating
 	return reflect.DeepEqual(old, p)
 }
 

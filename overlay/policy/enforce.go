@@ -109,7 +109,9 @@ func New(c Config) (*Enforcer, error) {
 	e.unsafeToSNAT = map[netip.Addr][]nft.Range{}
 
 	e.kernel = newKernel(c)
-	e.kernel.desired, e.kernel.report, e.kernel.afterRead = e.Rules, e.record, e.runCatchUp
+	e.kernel.desired = e.Rules
+	e.kernel.report = e.record
+	e.kernel.afterRead = e.runCatchUp
 	e.table = reconcile.NewTable("policy rules", e.kernel, reconcile.TableOptions[string, layout]{
 		Equal: layout.equal, Expected: layout.onlyLinksChanged,
 		Format: func(table string, l layout) string {

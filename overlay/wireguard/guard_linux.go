@@ -80,9 +80,11 @@ func (g *guard) layout(prefixSets map[prefixSet]bool) nft.Table {
 
 	byName := func(a, b prefixSet) int { return cmp.Compare(a.name(), b.name()) } // "own" comes first
 	for _, s := range slices.SortedFunc(maps.Keys(prefixSets), byName) {
-		family, field, nextHop := byte(unix.NFPROTO_IPV4), nft.Dest4, nft.NextHop4
+		family := byte(unix.NFPROTO_IPV4)
+		field, nextHop := nft.Dest4, nft.NextHop4
 		if s.family == 6 {
-			family, field, nextHop = unix.NFPROTO_IPV6, nft.Dest6, nft.NextHop6
+			family = unix.NFPROTO_IPV6
+			field, nextHop = nft.Dest6, nft.NextHop6
 		}
 		sets[s.name()] = nft.Set{Type: nft.SetType{}.Of(field)}
 
