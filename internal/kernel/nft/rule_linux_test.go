@@ -14,6 +14,7 @@ import (
 // Each rule equals the one that nft(8) writes for its text, and not any other.
 func TestRulesAreEqualByTheirExpressions(t *testing.T) {
 	testenv.NetAdmin(t)
+	testenv.Need(t, "the kernel's nft_fib", newNS(t).Do(nft.ProbeFIB))
 	ipv4, tcp := nft.Is(nft.Family, unix.NFPROTO_IPV4), nft.Is(nft.Protocol, unix.IPPROTO_TCP)
 	source := netip.MustParseAddr("10.0.0.1")
 	cases := []struct {
