@@ -90,7 +90,8 @@ func (o *options) nameFlags(f *flag.FlagSet) {
 	if c.Template == nil {
 		f.StringVar(&c.Plugin, "plugin", c.Plugin, "`kind` of plugin in the default conflist: bridge, "+
 			"ptp (a route per pod), or auto; "+
-			"auto keeps a node's current plugin, and on a new node picks bridge if br_netfilter is loaded, otherwise ptp")
+			"auto keeps a node's current plugin, and on a new node picks bridge if the kernel has br_netfilter "+
+			"and the bridge family of nftables, otherwise ptp")
 	}
 }
 

@@ -37,8 +37,10 @@ func (o *options) choosePlugin() {
 	switch present := o.presentPlugin(); {
 	case present != "" && present != c.Plugin:
 		c.Plugin, o.pluginReason = present, "the node was already using it"
-	case present == "" && auto && o.flannel == "" && !host.HasBridgeNetfilter():
-		c.Plugin, o.pluginReason = "ptp", "a bridge needs the module br_netfilter, which is not loaded"
+	case present == "" && auto && o.flannel == "":
+		if obstacle := host.BridgeObstacle(); obstacle != "" {
+			c.Plugin, o.pluginReason = "ptp", obstacle
+		}
 	}
 }
 

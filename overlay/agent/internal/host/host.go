@@ -15,6 +15,7 @@ import (
 	"github.com/cnikit/cnikit/internal/codes"
 	"github.com/cnikit/cnikit/internal/inet"
 	"github.com/cnikit/cnikit/internal/kernel/nat"
+	"github.com/cnikit/cnikit/internal/kernel/nft"
 	"github.com/cnikit/cnikit/internal/kernel/nl"
 	"github.com/cnikit/cnikit/reconcile"
 )
@@ -179,6 +180,17 @@ func Setting(key string) string {
 
 // HasBridgeNetfilter reports whether br_netfilter is loaded or built in. The kernel does not load it on demand.
 func HasBridgeNetfilter() bool { return Setting("net/bridge/bridge-nf-call-iptables") != "" }
+
+// BridgeObstacle returns why this kernel is unfit for a bridge, or "". WSL2's has br_netfilter, but no bridge family.
+func BridgeObstacle() string {
+	switch {
+	case !HasBridgeNetfilter():
+		return "a bridge needs the module br_netfilter, which is not loaded"
+	case nft.LacksBridgeFamily():
+		return "policies on a bridge need the bridge family of nftables, which the kernel lacks"
+	}
+	return ""
+}
 
 // BridgeNetfilterFinding returns the warning for a bridge without that module.
 func BridgeNetfilterFinding() reconcile.Finding {
