@@ -32,6 +32,7 @@ func TestWithPTP(t *testing.T) {
 		"extensions":          TestHostsExtensions,
 		"GC and CHECK":        TestTheAgentCollectsAndChecks,
 		"uninstall":           TestUninstallRemovesEverything,
+		"the next network":    TestUninstallBesideTheNextNetwork,
 		"uninstall with pods": TestUninstallRemovesNothingWhilePodsAreAttached,
 		"ports of a dead pod": TestUninstallRemovesThePortsOfADeadPod,
 	} {

@@ -55,6 +55,8 @@ func TestUninstallRemovesEverything(t *testing.T) {
 	}
 }
 
+const deleteThePods = `; delete the pods and try again, but first stop any DaemonSet that would recreate them\n$`
+
 // A runtime needs conflist and plugins to delete the remaining pods.
 func TestUninstallRemovesNothingWhilePodsAreAttached(t *testing.T) {
 	long(t)
@@ -67,7 +69,7 @@ func TestUninstallRemovesNothingWhilePodsAreAttached(t *testing.T) {
 	with := h.state(t)
 	refused := func(attached string) {
 		out := h.uninstall(t, exitFailed)
-		assert.Regexp(t, `^cnikit-agent: nothing is removed: `+attached+`; delete the pods and try again\n$`, out)
+		assert.Regexp(t, `^cnikit-agent: nothing is removed: `+attached+deleteThePods, out)
 		for _, path := range []string{h.conflist(), h.statusFile(), h.path("bin", "cnikit-bridge")} {
 			assert.FileExists(t, path)
 		}
@@ -210,7 +212,7 @@ func TestUninstallGivesWayToAPodThatIsBeingAttached(t *testing.T) {
 	time.Sleep(agent.LateADD) // another process holds the lock for longer than uninstall waits for late pods
 	unlock()
 	require.NoError(t, <-added)
-	assert.Regexp(t, `^cnikit-agent: nothing is removed: pods .*conflist.*: 1 .*interfaces .*"cnikit" .*attached, such as \w+; delete the pods and try again\n$`, <-done)
+	assert.Regexp(t, `^cnikit-agent: nothing is removed: pods .*conflist.*: 1 .*interfaces .*"cnikit" .*attached, such as \w+`+deleteThePods, <-done)
 	assert.NoFileExists(t, h.asideFile())
 	assert.FileExists(t, h.statusFile())
 	for _, line := range before {

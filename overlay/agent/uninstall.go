@@ -46,7 +46,10 @@ Nothing is removed while the network's agent runs or pods are attached, because 
 needs the conflist and plugins to delete them. If a pod appears meanwhile, the conflist is
 restored. A conflist or bridge of another program also blocks removal, unless you skip it with
 an empty -conflist or -bridge. After any other error, the independent steps still run; the
-plugins are removed only when everything else is gone.`,
+plugins are removed only when everything else is gone.
+
+If the runtime has the conflist of another network, that network's pods don't block removal, and
+a bridge that they use stays. This needs our own bridge or ptp plugin, whose links have aliases.`,
 		Flags: o.uninstallFlags,
 		Run: func(ctx context.Context, f *cli.Flags) error {
 			if err := o.configure(ctx, f, o.validateUninstall, host.CheckPrivileges); err != nil {
@@ -86,7 +89,9 @@ func (o *options) validateUninstall() error {
 // A removal is one run of the uninstall command.
 type removal struct {
 	*options
-	subnets []netip.Prefix // of the conflist
+	replaced bool           // see hasSuccessor
+	recorded []string       // see recordedLinks
+	subnets  []netip.Prefix // of the conflist, unless the network is replaced
 }
 
 // run uninstalls the network. It prints what it has removed, even after an error.
@@ -105,7 +110,11 @@ func (r removal) run(ctx context.Context) error {
 		return r.handBack(ctx)
 	}
 
-	r.subnets = conflist.Subnets(r.files.Own())
+	r.recorded, err = r.recordedLinks(ctx)
+	r.replaced = err == nil && r.hasSuccessor()
+	if !r.replaced {
+		r.subnets = conflist.Subnets(r.files.Own())
+	}
 	if r.bridgeServesOthers() {
 		r.Conflist.Bridge = ""
 	}
@@ -200,6 +209,9 @@ func (r removal) removeBackend(ctx context.Context) error {
 func (r removal) removeBridge(ctx context.Context) error {
 	if r.Conflist.Bridge == "" {
 		return nil
+	}
+	if r.replaced {
+		return r.handOverBridge(ctx)
 	}
 	return bridge.Cleanup(ctx, r.Conflist.Bridge)
 }
@@ -303,19 +315,19 @@ func (r removal) obstacles() error {
 	return cmp.Or(r.podsLeft(links), errors.Join(r.foreignBridge(links), r.foreignConflist()))
 }
 
-// podsLeft returns an error if the host still has pod interfaces of the network: ports of its bridge, links with its
-// alias, or other links with a route to an IP in its subnets.
+// podsLeft returns an error if the host still has pod interfaces of the network: links with its alias or in its
+// records, and unless it is replaced, ports of its bridge and other links with a route to an IP in its subnets.
 func (r removal) podsLeft(links []netif.Link) error {
 	bridge, _ := host.Named(links, r.Conflist.Bridge)
 	var left []string
 	for _, link := range links {
 		_, marked := host.Owner(r.Network, link)
-		isPort := bridge.Kind == "bridge" && link.Master == bridge.Index
-		if marked || isPort {
+		isPort := !r.replaced && bridge.Kind == "bridge" && link.Master == bridge.Index
+		if marked || isPort || slices.Contains(r.recorded, link.Name) {
 			left = append(left, link.Name)
 		}
 	}
-	if link := host.UnmarkedPod(links, r.subnets); link != "" {
+	if link := host.UnmarkedPod(links, r.subnets); link != "" && !slices.Contains(left, link) {
 		left = append(left, link)
 	}
 	if len(left) == 0 {
@@ -323,14 +335,15 @@ func (r removal) podsLeft(links []netif.Link) error {
 	}
 
 	const few = 3
-	return fmt.Errorf("%d pod interfaces of network %q are still attached, such as %s; delete the pods and try again",
+	return fmt.Errorf("%d pod interfaces of network %q are still attached, such as %s; delete the pods and try again, "+
+		"but first stop any DaemonSet that would recreate them",
 		len(left), r.Network, strings.Join(left[:min(len(left), few)], ", "))
 }
 
 // foreignBridge returns an error if our plugin did not create the bridge.
 func (r removal) foreignBridge(links []netif.Link) error {
 	switch link, exists := host.Named(links, r.Conflist.Bridge); {
-	case !exists:
+	case !exists, r.replaced:
 	case link.Kind != "bridge":
 		return fmt.Errorf(`%s is a %s, not a bridge; set -bridge= to skip it`, link.Name, link.Kind)
 	case !strings.HasPrefix(link.Alias, bridge.Mark):

@@ -21,7 +21,6 @@ import (
 	"github.com/cnikit/cnikit/cni/install"
 	"github.com/cnikit/cnikit/cni/loopback"
 	"github.com/cnikit/cnikit/internal/codes"
-	"github.com/cnikit/cnikit/internal/confdir"
 	"github.com/cnikit/cnikit/internal/ordered"
 	"github.com/cnikit/cnikit/ipam/plugin"
 	"github.com/cnikit/cnikit/overlay/agent/internal/cli"
@@ -449,11 +448,11 @@ func (s Settings) RemoveLoopback(ctx context.Context) error {
 		return err
 	}
 
-	entries, err := os.ReadDir(s.Dir)
-	if err != nil && !errors.Is(err, fs.ErrNotExist) {
+	other, err := s.HasOtherNetwork()
+	if err != nil {
 		return err
 	}
-	if slices.ContainsFunc(entries, func(e fs.DirEntry) bool { return confdir.IsNetwork(e) && e.Name() != s.Name }) {
+	if other {
 		return target.Disown(ctx)
 	}
 	return target.Cleanup(ctx)

@@ -2,7 +2,9 @@ package conflist
 
 import (
 	"encoding/json"
+	"errors"
 	"fmt"
+	"io/fs"
 	"os"
 	"path/filepath"
 	"slices"
@@ -52,6 +54,17 @@ func (s Settings) Precedence() reconcile.Findings {
 		return warn("contains an outdated copy of "+s.Name+", which the runtime uses for new pods", fix)
 	}
 	return nil
+}
+
+// HasOtherNetwork reports whether the runtime's directory has the configuration of another network.
+func (s Settings) HasOtherNetwork() (bool, error) {
+	entries, err := os.ReadDir(s.Dir)
+	if errors.Is(err, fs.ErrNotExist) {
+		return false, nil
+	}
+
+	isOther := func(e fs.DirEntry) bool { return confdir.IsNetwork(e) && e.Name() != s.Name }
+	return slices.ContainsFunc(entries, isOther), err
 }
 
 // findDelegation reports whether a configuration runs our network. Multus's thick plugin names our file. Its thin

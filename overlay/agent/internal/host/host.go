@@ -61,6 +61,12 @@ func Link(name string) (netif.Link, error) {
 	return read(func(ns *netif.Namespace) (netif.Link, error) { return ns.Link(name) })
 }
 
+// ClearAlias removes the alias of a link.
+func ClearAlias(link netif.Link) error {
+	_, err := read(func(ns *netif.Namespace) (any, error) { return nil, ns.On(link).SetAlias("") })
+	return err
+}
+
 // LinkWith returns the link that has an address. It is zero if none is found.
 func LinkWith(address netip.Addr) netif.Link {
 	all, _ := Addresses(nil) // after an error, none is found
