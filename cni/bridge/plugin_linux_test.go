@@ -150,11 +150,12 @@ func TestTheFirstPodWaitsForAStartingAgent(t *testing.T) {
 	t.Parallel()
 	const ready = `{"ready":true,"podCIDRs":["10.1.0.0/24","fd00:1::/64"]}`
 	for name, test := range map[string]struct{ first, then, failure string }{
-		"no report":       {then: ready},
-		"not ready yet":   {first: `{"ready":false}`, then: ready},
-		"no Pod CIDRs":    {then: `{"ready":true}`},
-		"other Pod CIDRs": {then: `{"ready":true,"podCIDRs":["10.9.0.0/24"]}`, failure: "confirm the node's Pod CIDRs"},
-		"never ready":     {then: `{"ready":false,"reason":"no underlay"}`, failure: "no underlay"},
+		"no report":         {then: ready},
+		"not ready yet":     {first: `{"ready":false}`, then: ready},
+		"no Pod CIDRs":      {then: `{"ready":true}`},
+		"other Pod CIDRs":   {then: `{"ready":true,"podCIDRs":["10.9.0.0/24"]}`, failure: "confirm the node's Pod CIDRs"},
+		"agent uninstalled": {then: `{"ready":true,"confirmSocket":"@gone"}`, failure: "if it was uninstalled"},
+		"never ready":       {then: `{"ready":false,"reason":"no underlay"}`, failure: "no underlay"},
 	} {
 		t.Run(name, func(t *testing.T) {
 			t.Parallel()

@@ -173,8 +173,7 @@ func (c Client) explain(command cni.Command, err error) error {
 		code, fix = cni.CodeInvalidConfig, ""
 		err = fmt.Errorf("is refused: %w", err)
 	case errors.Is(err, errAgentDown) && command == cni.CommandAdd:
-		fix += "; if it was uninstalled, reinstall it or remove its network (with cnikit's chart: uninstall=true, " +
-			"see " + advice.RepoURL + "docs/run/uninstall.md)"
+		fix += "; " + advice.Uninstalled
 	case !unserved(err):
 		return err
 	}

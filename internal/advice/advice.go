@@ -11,6 +11,11 @@ import "fmt"
 // cannot import this package, so they repeat it as repoURL. Package archtest checks those copies and every link.
 const RepoURL = "https://github.com/cnikit/cnikit/blob/main/"
 
+// Uninstalled ends the error of an ADD that finds no agent. A conflist that outlives its agents keeps the runtime from
+// using the next network.
+const Uninstalled = "if it was uninstalled, reinstall it or remove its network (with cnikit's chart: uninstall=true, " +
+	"see " + RepoURL + "docs/run/uninstall.md)"
+
 // A Hint is advice with a fixed text.
 type Hint string
 

@@ -14,6 +14,7 @@ import (
 	"time"
 
 	"github.com/cnikit/cnikit/cni/netif"
+	"github.com/cnikit/cnikit/internal/advice"
 	"github.com/cnikit/cnikit/internal/wait"
 )
 
@@ -55,7 +56,7 @@ func (a *Attachment) awaitReady(ctx context.Context) error {
 		return err
 	}
 	return errors.New("the first pod on a node waits for the node agent to confirm the node's Pod CIDRs; " +
-		"if this lasts, check that the agent runs on this node, and read its log")
+		"if this lasts, check that the agent runs on this node, and read its log; " + advice.Uninstalled)
 }
 
 // isConfirmed reports whether a running agent stands behind the report. One that names no socket needs no agent.

@@ -90,8 +90,7 @@ func (r *report) load(file string) error {
 	data, err := readReport(file)
 	if errors.Is(err, os.ErrNotExist) {
 		return fmt.Errorf("the node agent has not reported yet: %s does not exist; check that the agent runs on this node, "+
-			"and read its log; if it was uninstalled, reinstall it or remove its network (with cnikit's chart: "+
-			"uninstall=true, see "+advice.RepoURL+"docs/run/uninstall.md)", file)
+			"and read its log; "+advice.Uninstalled, file)
 	}
 	if err != nil {
 		return fmt.Errorf("the node agent's report cannot be read: %w; check that the agent writes to that path", err)
