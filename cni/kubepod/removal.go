@@ -22,8 +22,9 @@ const (
 	// starting briefly rejects valid tokens.
 	confirmations = 3
 
-	// A doubt gets a second check, because SIGTERM can arrive before kubectl has deleted the rest of a manifest.
-	maxDoubts = 2
+	// This many checks must speak for staying, because SIGTERM can arrive before kubectl has deleted the rest:
+	// "kubectl delete all" takes the Pods before their DaemonSet.
+	maxStays = 2
 )
 
 // Removed returns why the plugin must leave the node, or "" if it stays. The installer calls it at SIGTERM, which
@@ -33,25 +34,26 @@ func (c *credentials) Removed(ctx context.Context, executable string) (reason st
 	defer cancel()
 
 	var err error
-	removals, doubts := 0, 0
+	removals, stays := 0, 0
 	for range maxChecks {
 		reason, err = c.checkRemoval(ctx, kubeconfigOf(executable))
 		switch {
 		case reason != "":
 			removals++
-		case err == nil:
-			return ""
 		case isOutage(err): // it may be brief, and after a deletion, no other installer will ask
 			removals = 0
-		default:
+		default: // nothing is deleted, or the answer leaves a doubt
 			removals = 0
-			doubts++
+			stays++
 		}
 
 		if removals == confirmations {
 			return reason
 		}
-		if doubts == maxDoubts || !wait.Sleep(ctx, c.recheck) {
+		if stays == maxStays && err == nil {
+			return ""
+		}
+		if stays == maxStays || !wait.Sleep(ctx, c.recheck) {
 			break
 		}
 	}

@@ -131,6 +131,7 @@ func TestRemovedChecksAgain(t *testing.T) {
 		"the server is starting":    {[]event{answersAll(403), recoversAfterTwo(tokenPath)}, false},
 		"a brief outage":            {[]event{deleted(ownDaemonSet), answersAll(503), recoversAfterTwo(ownNamespace)}, true},
 		"the DaemonSet is replaced": {[]event{answers(404, ownDaemonSet), afterFirst(ownDaemonSet, recovered)}, false},
+		"the Pod is deleted first":  {[]event{afterFirst(ownDaemonSet, deleted(ownDaemonSet))}, true},
 		"SIGTERM overtakes kubectl": {[]event{answers(403, ownDaemonSet), afterFirst(ownNamespace, answersAll(401))}, true},
 	} {
 		n := newNode(t)
