@@ -65,6 +65,7 @@ func (o *operator) testRecovery(t *testing.T) {
 	})
 	out := o.shell(t, "make deploy HELMFLAGS='--set updateStrategy.type=OnDelete,podLabels.changed=a'")
 	require.Contains(t, out, "0 of 2 nodes updated, 2 ready")
+	o.recoverFromKilledHelm(t)
 
 	o.shell(t, "kubectl annotate nodes --all data.cnikit.io/owner=operator")
 	o.shell(t, "helm -n kube-system uninstall cnikit --wait")
@@ -82,6 +83,19 @@ func (o *operator) testRecovery(t *testing.T) {
 	requireAllPairs(t, o.runPods(t, "again", o.nodes...)...)
 	o.run(t, "drain")
 	o.removeWithHelm(t)
+}
+
+// recoverFromKilledHelm leaves the release pending, and runs the command that "make deploy" then prints.
+func (o *operator) recoverFromKilledHelm(t *testing.T) {
+	o.shell(t, `helm upgrade cnikit "$CHART" -n kube-system --reset-then-reuse-values --wait \
+			--set updateStrategy.type=RollingUpdate,podLabels.changed=b >/dev/null 2>&1 &
+		until helm -n kube-system status cnikit | grep pending-upgrade; do kill -0 $!; done
+		kill -KILL $!`)
+
+	out, err := o.execute(t, "make deploy SKIP_TEST=yes")
+	require.Error(t, err, out)
+	o.shell(t, find(t, `(?m)^ +(/.* rollback cnikit .*)$`, out))
+	o.shell(t, "make deploy SKIP_TEST=yes")
 }
 
 // testNeighbors installs the chart's defaults on hosts with Docker's firewall, and repairs what other programs and

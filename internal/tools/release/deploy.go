@@ -5,6 +5,7 @@ import (
 	"context"
 	"encoding/json"
 	"fmt"
+	"os"
 	"regexp"
 	"runtime"
 	"slices"
@@ -19,6 +20,9 @@ const clientSide = "--server-side=false"
 // exitFault is the exit code of kubectl-cnikit for a faulty network.
 const exitFault = 2
 
+// helmPatience is how long Helm gets to mark an interrupted release as failed, or to report its status.
+const helmPatience = 15 * time.Second
+
 // deploy builds the image, brings it to the nodes, installs or upgrades the chart, and tests the network. It examines
 // cluster and values first, because the build takes minutes.
 func (j *job) deploy(ctx context.Context) error {
@@ -32,7 +36,7 @@ func (j *job) deploy(ctx context.Context) error {
 	}
 	dryRun := j.upgradeArgs(c, builtImage{repository: "localhost/cnikit"}, "--dry-run=server")
 	if _, err := j.output(ctx, helm, dryRun...); err != nil {
-		return err
+		return j.explainPending(ctx, c, helm, err)
 	}
 
 	j.arch = cmp.Or(j.arch, c.arch, j.defaultArch())
@@ -60,26 +64,65 @@ func (j *job) deploy(ctx context.Context) error {
 	}
 
 	fmt.Fprintf(j.stdout, "installing %s into the context %s\n", image.name(), c.context)
-	if err := j.command(ctx, helm, j.upgradeArgs(c, image)...).Run(); err != nil {
-		return fmt.Errorf("helm upgrade: %w; its messages are above", err)
+	if err := j.upgrade(ctx, c, helm, image); err != nil {
+		return j.explainPending(context.WithoutCancel(ctx), c, helm, err)
 	}
 	return j.awaitRelease(ctx, c, helm)
 }
 
-// awaitRelease waits for the agents and tests their network, or waits for the pods that remove the network.
-func (j *job) awaitRelease(ctx context.Context, c cluster, helm string) error {
+// upgrade runs "helm upgrade". It passes an interrupt on, because a killed Helm leaves the release pending.
+func (j *job) upgrade(ctx context.Context, c cluster, helm string, image builtImage) error {
+	cmd := j.command(ctx, helm, j.upgradeArgs(c, image)...)
+	cmd.Cancel = func() error { return cmd.Process.Signal(os.Interrupt) }
+	cmd.WaitDelay = helmPatience
+	if err := cmd.Run(); err != nil {
+		return fmt.Errorf("helm upgrade: %w; its messages are above", err)
+	}
+	return nil
+}
+
+// explainPending adds the fix to Helm's error if the release is pending, which blocks every upgrade. Only the user knows
+// whether another run is still active, so the release stays as it is.
+func (j *job) explainPending(ctx context.Context, c cluster, helm string, failure error) error {
+	ctx, cancel := context.WithTimeout(ctx, helmPatience)
+	defer cancel()
+
+	release, _ := j.status(ctx, c, helm) // there may be none
+	if !strings.HasPrefix(release.Info.Status, "pending-") {
+		return failure
+	}
+	return fmt.Errorf("%w\nRevision %d is %s. Unless another run is still active, apply it again, and then deploy:\n  %s",
+		failure, release.Version, release.Info.Status, j.rollbackCommand(c, helm, release.Version))
+}
+
+// helmStatus is the last revision of the release.
+type helmStatus struct {
+	Version int
+	Info    struct{ Status string }
+	Config  struct{ Uninstall bool }
+}
+
+func (j *job) status(ctx context.Context, c cluster, helm string) (release helmStatus, _ error) {
 	out, err := j.output(ctx, helm, "status", "cnikit", "--kube-context", c.context, "-n", j.namespace, "--output=json")
 	if err != nil {
-		return err
+		return release, err
 	}
+	if err := json.Unmarshal([]byte(out), &release); err != nil {
+		return release, fmt.Errorf("read helm status: %w", err)
+	}
+	return release, nil
+}
 
-	var release struct {
-		Version int
-		Config  struct{ Uninstall bool }
-	}
-	err = json.Unmarshal([]byte(out), &release)
+func (j *job) rollbackCommand(c cluster, helm string, revision int) string {
+	return fmt.Sprintf("%s --kube-context %s -n %s rollback cnikit %d %s",
+		helm, c.context, j.namespace, revision, clientSide)
+}
+
+// awaitRelease waits for the agents and tests their network, or waits for the pods that remove the network.
+func (j *job) awaitRelease(ctx context.Context, c cluster, helm string) error {
+	release, err := j.status(ctx, c, helm)
 	if err != nil {
-		return fmt.Errorf("read helm status: %w", err)
+		return err
 	}
 
 	if release.Config.Uninstall {
@@ -95,10 +138,9 @@ func (j *job) awaitRelease(ctx context.Context, c cluster, helm string) error {
 		return err
 	}
 
-	return fmt.Errorf("%w\nFix the cause and deploy again, or roll back to the revision before this run:\n"+
-		"  %s --kube-context %s -n %s rollback cnikit %d %s\n"+
+	return fmt.Errorf("%w\nFix the cause and deploy again, or roll back to the revision before this run:\n  %s\n"+
 		"If that revision was broken too, choose an earlier one from \"helm history\"",
-		err, helm, c.context, j.namespace, release.Version-1, clientSide)
+		err, j.rollbackCommand(c, helm, release.Version-1))
 }
 
 // test runs "kubectl cnikit test". On a first install, the Nodes and then the DNS pods become ready after the agents.

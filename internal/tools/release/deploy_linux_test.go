@@ -1,15 +1,18 @@
 package main
 
 import (
+	"context"
 	"os"
 	"path/filepath"
 	"regexp"
 	"strings"
 	"testing"
+	"time"
 
 	"github.com/google/go-containerregistry/pkg/name"
 	"github.com/google/go-containerregistry/pkg/v1/remote"
 	"github.com/google/go-containerregistry/pkg/v1/validate"
+	"github.com/stretchr/testify/assert"
 	"github.com/stretchr/testify/require"
 )
 
@@ -141,6 +144,44 @@ func TestDeployLoadsIntoKind(t *testing.T) {
 	t.Setenv("FAIL", "helm status *")
 	_, err := c.run("deploy")
 	require.ErrorContains(t, err, "helm status")
+}
+
+// slowHelm needs a moment after an interrupt to mark the release as failed.
+const slowHelm = `#!/bin/sh
+case "$*" in status* | *--dry-run*) exit ;; esac
+trap 'kill $!; sleep 0.2; echo failed >"${0%/*}/state"; exit 1' INT
+sleep 60 &
+echo pending >"${0%/*}/state"
+wait
+`
+
+func TestAnInterruptLetsHelmFinish(t *testing.T) {
+	c, tools := withCluster(t, "kind-one", "amd64")
+	clone{t, tools}.write("helm", slowHelm)
+
+	ctx, interrupt := context.WithCancel(t.Context())
+	defer interrupt()
+	done := make(chan error, 1)
+	go func() { done <- run(ctx, c.root, []string{"deploy", "-skip-test=yes"}, t.Output(), t.Output()) }()
+	require.EventuallyWithT(t, func(c *assert.CollectT) { assert.FileExists(c, tools+"/state") },
+		10*time.Minute, 10*time.Millisecond)
+
+	interrupt()
+	require.ErrorContains(t, <-done, "helm upgrade")
+	require.Equal(t, "failed\n", read(t, tools, "state"))
+}
+
+func TestDeployGivesTheCommandThatClearsAPendingRelease(t *testing.T) {
+	c, tools := withCluster(t, "kind-one", "amd64")
+	t.Setenv("FAIL", "helm upgrade *")
+	_, err := c.run("deploy")
+	require.NotContains(t, err.Error(), "rollback")
+
+	t.Setenv("RELEASE", `{"version": 7, "info": {"status": "pending-upgrade"}}`)
+	_, err = c.run("deploy")
+	require.ErrorContains(t, err, "refused by the stand-in\nRevision 7 is pending-upgrade.")
+	require.ErrorContains(t, err, "  "+tools+"/helm --kube-context kind-one -n kube-system rollback cnikit 7 ")
+	require.Empty(t, changes(t, tools))
 }
 
 func TestDeployRefusesBeforeItChangesTheCluster(t *testing.T) {
