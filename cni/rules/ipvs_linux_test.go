@@ -90,6 +90,27 @@ func TestTheKeeperFollowsServices(t *testing.T) {
 	})
 }
 
+// kube-vip puts a load balancer's IP on the uplink, and kube-proxy marks the packets to the Service's port.
+func TestAHostPortSkipsAServiceOnAnotherLink(t *testing.T) {
+	forEachKind(t, func(t *testing.T, n *node) {
+		n.IP("addr add 192.0.2.50/32 dev uplink")
+		n.load(`table ip proxy { chain services { type nat hook prerouting priority dstnat
+			ip daddr 192.0.2.50 udp dport 53 meta mark set meta mark | 0x4000
+		}; }`)
+		early := n.attach("early", 53)
+		early.serve(80)
+		n.requireHostPort(true, 0, "192.0.2.50") // without IPVS, the bit may mean something else
+		require.NoError(t, n.call("portmap", cni.CommandDel, early))
+
+		n.addServices("10.96.0.10")
+		dns := n.attach("dns", 53)
+		dns.serve(80)
+		n.requireHostPort(true, 0, "192.0.2.1")
+		n.requireHostPort(false, 0, "192.0.2.50")
+		require.NoError(t, n.check(dns))
+	})
+}
+
 func TestNewServicesAreNotDrift(t *testing.T) {
 	t.Parallel()
 	n := newNode(t, "bridge")

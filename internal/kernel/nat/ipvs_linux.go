@@ -21,6 +21,9 @@ import (
 
 const skipServices = "Services are not the node"
 
+// kubeProxyMark asks for masquerading. It is the default of kube-proxy's masqueradeBit.
+const kubeProxyMark = 0x4000
+
 func servicesSet(f ruleset.Family) string { return "services" + f.Name }
 
 // localIPs are the IPs on the node's links.
@@ -43,7 +46,9 @@ func (p *PortMap) detectIPVS() error {
 		return err
 	}
 
-	var first []nft.Rule
+	// If another link has a Service's IP, as with kube-vip, only kube-proxy's mark tells its packets from the node's.
+	// With the externalTrafficPolicy Local, nothing does.
+	first := []nft.Rule{nft.NewRule(skipServices, nft.Has(nft.Mark, kubeProxyMark), nft.Return())}
 	for _, f := range ruleset.Families() {
 		p.Sets[servicesSet(f)] = nft.Set{Type: nft.SetType{}.Of(f.Dest)}
 		first = append(first, nft.NewRule(skipServices, f.Only(), nft.In(servicesSet(f), f.Dest), nft.Return()))

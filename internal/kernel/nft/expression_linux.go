@@ -46,7 +46,7 @@ func Begins(address Field, start ...byte) Expr {
 	return append(from.load(register), compare(unix.NFT_CMP_EQ, start)...)
 }
 
-// Has matches a [State] or [Status] with any of the bits.
+// Has matches a [State], [Status] or [Mark] with any of the bits.
 func Has(f Field, bits uint32) Expr { return testBits(f, bits, unix.NFT_CMP_NEQ) }
 
 // Lacks is the opposite of [Has].

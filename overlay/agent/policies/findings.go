@@ -63,7 +63,7 @@ func (p *policies) enforcementGaps() (found reconcile.Findings) {
 			Code: codes.KubeProxyIPVS, Subject: link.Name,
 			Message: "kube-proxy uses IPVS, so this node's NetworkPolicies check only the replies from a Service: " +
 				"denied UDP packets can still arrive, and an isolated pod may not reach itself through its Service",
-			Fix: "switch kube-proxy to nftables or iptables mode",
+			Fix: "switch kube-proxy to nftables or iptables mode, then delete the link " + link.Name + " or reboot the node",
 		})
 	}
 	return found
