@@ -24,7 +24,7 @@ func (c *cluster) sendsUnencrypted(t *testing.T) bool {
 			deliver(t, from.ns, c.pods[1-i].ns, ip, secret)
 		}
 	}
-	return bytes.Contains(tap.end(), secret)
+	return bytes.Contains(tap.end(t), secret)
 }
 
 func TestANodeThatEncryptsAloneWarns(t *testing.T) {

@@ -246,7 +246,7 @@ func (m *matrix) try(t *testing.T) {
 	}
 	running.Wait()
 
-	frames := tap.end()
+	frames := tap.end(t)
 	for i, c := range m.cells {
 		seen := bytes.Contains(frames, []byte(c.String()))
 		switch {

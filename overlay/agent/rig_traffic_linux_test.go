@@ -20,37 +20,6 @@ import (
 	"github.com/cnikit/cnikit/cni/cnitest"
 )
 
-// A tap records the frames of a host's eth0.
-type tap int
-
-func (h *host) openTap(t *testing.T) tap {
-	var fd int
-	require.NoError(t, h.ns.Do(func() error {
-		link, err := net.InterfaceByName("eth0")
-		if err != nil {
-			return err
-		}
-		fd, err = syscall.Socket(syscall.AF_PACKET, syscall.SOCK_RAW|syscall.SOCK_NONBLOCK|syscall.SOCK_CLOEXEC, 0)
-		if err != nil {
-			return err
-		}
-		all := binary.NativeEndian.Uint16([]byte{0, syscall.ETH_P_ALL})
-		return syscall.Bind(fd, &syscall.SockaddrLinklayer{Protocol: all, Ifindex: link.Index})
-	}))
-	require.NoError(t, syscall.SetsockoptInt(fd, syscall.SOL_SOCKET, syscall.SO_RCVBUFFORCE, 128<<20))
-	return tap(fd)
-}
-
-// end closes the tap, and returns all its frames.
-func (fd tap) end() (frames []byte) {
-	defer syscall.Close(int(fd))
-	frame := make([]byte, 1<<16)
-	for n, err := syscall.Read(int(fd), frame); err == nil; n, err = syscall.Read(int(fd), frame) {
-		frames = append(frames, frame[:n]...)
-	}
-	return frames
-}
-
 // The echo servers listen on echoPort. They precede each answer with the client's address, in 16 bytes.
 const (
 	echoPort   = 80
