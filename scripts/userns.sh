@@ -38,7 +38,7 @@ explain() {
 	echo "Network namespaces need root's capabilities or a user namespace, and neither is available here:"
 	probe 2>&1 | sed 's/^/    /' || true
 	if [ "$(id -u)" = 0 ] || [ -e /.dockerenv ] || [ -e /run/.containerenv ]; then
-		echo "A container needs CAP_SYS_ADMIN and CAP_NET_ADMIN. Start it with: docker run --privileged"
+		echo "Start the container with: docker run --privileged"
 	fi
 
 	for setting in kernel/apparmor_restrict_unprivileged_userns:1:0 kernel/unprivileged_userns_clone:0:1 \

@@ -275,7 +275,7 @@ func testRefuses(t *testing.T, bin string) {
 				filepath.Join(bin, "cnikit-lab"), "-bin", bin)
 			out, _ := cmd.CombinedOutput()
 			require.Equal(t, exitCannotRun, cmd.ProcessState.ExitCode(), "%s", out)
-			require.Contains(t, string(out), "needs CAP_SYS_ADMIN and CAP_NET_ADMIN")
+			require.Contains(t, string(out), "needs root's capabilities; start a container with --privileged")
 		})
 	}
 	t.Run("not root", func(t *testing.T) {

@@ -192,7 +192,7 @@ func (o options) checkRequirements(ctx context.Context) error {
 
 	err := cnitest.Supports("veth", "bridge", "vxlan")
 	if errors.Is(err, fs.ErrPermission) {
-		return fmt.Errorf("needs CAP_SYS_ADMIN and CAP_NET_ADMIN; start a container with --privileged: %w", err)
+		return fmt.Errorf("needs root's capabilities; start a container with --privileged: %w", err)
 	}
 	if err != nil {
 		return fmt.Errorf("needs a feature that this kernel lacks: %w", err)
