@@ -149,7 +149,7 @@ unit: ## Run only the tests that need no namespaces, on any platform.
 # The parts of soak, each an hour at most. An area runs on this machine (soak-cni) and in guests (soak-oldest-cni).
 AREAS    := cnitest cni datapath overlay agent rest
 HOST     := $(AREAS) extension
-GUESTS   := $(addprefix oldest-,$(AREAS:agent=agent-1 agent-2)) middle-datapath flowtable bare arm64
+GUESTS   := $(addprefix oldest-,$(AREAS:agent=agent-1 agent-2)) middle-datapath flowtable bare laptop arm64
 CLUSTERS := e2e kubernetes policy outages procedures flannel generated dropin kubectl kind release
 SOAK     := $(HOST) $(GUESTS) $(CLUSTERS) history api newest fuzz peers conformance
 
@@ -189,7 +189,7 @@ kernels = $(strip $(or \
 	$(if $(filter oldest-datapath bare,$(1)),6.1), \
 	$(if $(filter oldest-%,$(1)),5.10), \
 	$(if $(filter arm64,$(1)),6.12-arm64), \
-	$(if $(filter middle-datapath flowtable cnitest e2e newest peers conformance,$(1)),6.12), \
+	$(if $(filter middle-datapath flowtable laptop cnitest e2e newest peers conformance,$(1)),6.12), \
 	$(if $(filter agent,$(1)),5.10 6.12), \
 	$(if $(filter datapath extension,$(1)),6.1 6.12 6.18 newest), \
 	$(if $(filter cni overlay rest,$(1)),5.10 6.1 6.12 6.18 newest)))
@@ -198,9 +198,10 @@ soak-flowtable: PACKAGES = $(if $(RUN),,-run '^TestFlowtable') ./overlay/agent
 
 # These leave out the long tests, as "make test" does. bare is Debian 12 as it comes, without br_netfilter.
 GUEST_ENV = CI=true
+# On laptop, an ordinary user runs the tests beside the kernel's own tunnels.
 soak-arm64: GUEST_ENV = CI=
-soak-bare:  GUEST_ENV = CI= CNIKIT_MACHINE=bare
-soak-bare:  PACKAGES = $(call except,./...,$(BPF_PACKAGES) $(BUILD_PACKAGES))
+soak-bare soak-laptop: GUEST_ENV = CI= CNIKIT_MACHINE=$(@:soak-%=%)
+soak-bare soak-laptop: PACKAGES = $(call except,./...,$(BPF_PACKAGES) $(BUILD_PACKAGES))
 soak-arm64: PACKAGES = ./examples/bridge-vxlan/lab ./datapath ./datapath/attach ./datapath/extension \
 	$(addprefix ./cni/,bridge ptp portmap loopback internal/pair) ./ipam/plugin ./overlay/vxlan ./overlay/policy/...
 

@@ -13,6 +13,7 @@ import (
 	"github.com/cnikit/cnikit/internal/kernel/nl"
 	"github.com/cnikit/cnikit/internal/test/plugintest"
 	"github.com/cnikit/cnikit/internal/test/rig"
+	"github.com/cnikit/cnikit/internal/test/testenv"
 )
 
 // space is a new network namespace with handles of this package and of netlink.
@@ -55,7 +56,7 @@ func (s space) names(t *testing.T) []string {
 	for _, link := range links {
 		names = append(names, link.Name)
 	}
-	return names
+	return testenv.WithoutFallbackTunnels(names)
 }
 
 // plug connects a container to the bridge cni0 of the node, complete and running.

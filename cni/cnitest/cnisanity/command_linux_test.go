@@ -234,7 +234,7 @@ func TestDevices(t *testing.T) {
 			here.run(t, change(t), "-plugin", "./looking", "-conf", "looking.conf", "-run", "^version/answer$")
 			devices, err := os.ReadFile(here.path("out/devices"))
 			require.NoError(t, err)
-			require.Equal(t, []string{"cable", "eth0", "lo"}, strings.Fields(string(devices)))
+			require.Equal(t, []string{"cable", "eth0", "lo"}, testenv.WithoutFallbackTunnels(strings.Fields(string(devices))))
 			require.NoError(t, os.Remove(here.path("out/devices")))
 		})
 	}

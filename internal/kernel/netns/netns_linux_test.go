@@ -137,13 +137,15 @@ func TestDo(t *testing.T) {
 	require.NoError(t, err)
 
 	t.Run("only loopback is there", func(t *testing.T) {
+		var names []string
 		require.NoError(t, ns.Do(func() error {
 			links, err := net.Interfaces()
-			if err == nil && (len(links) != 1 || links[0].Name != "lo") {
-				err = fmt.Errorf("unexpected links: %v", links)
+			for _, link := range links {
+				names = append(names, link.Name)
 			}
 			return err
 		}))
+		assert.Equal(t, []string{"lo"}, testenv.WithoutFallbackTunnels(names))
 	})
 	t.Run("error of the function is returned", func(t *testing.T) {
 		want := errors.New("mine")

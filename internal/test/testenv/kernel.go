@@ -53,6 +53,13 @@ func Optional(t testing.TB, feature, part string, err error) {
 	}
 }
 
+// WithoutFallbackTunnels drops the names of the links that a tunnel's driver, once loaded, adds to every namespace.
+// Docker Desktop's kernel has these drivers built in.
+func WithoutFallbackTunnels(links []string) []string {
+	fallbacks := strings.Fields("tunl0 sit0 gre0 gretap0 erspan0 ip_vti0 ip6_vti0 ip6tnl0 ip6gre0")
+	return slices.DeleteFunc(links, func(name string) bool { return slices.Contains(fallbacks, name) })
+}
+
 // HasBridgeNetfilter reports whether br_netfilter is loaded or built in. The kernel doesn't load it on demand, and
 // neither do tests: the machine's firewall would start to filter its bridges.
 func HasBridgeNetfilter() bool {

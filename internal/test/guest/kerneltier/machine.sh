@@ -1,7 +1,7 @@
 #!/bin/sh
 # Makes a guest look like a user's machine, and runs a command there.
 #
-#	machine.sh bare|docker COMMAND...
+#	machine.sh bare|docker|laptop PROGRAM [ARGUMENT...]
 set -eu
 kind=$1
 shift
@@ -18,7 +18,7 @@ sysctl -q net.ipv4.conf.default.rp_filter=2 net.ipv4.conf.default.promote_second
 	net.ipv4.conf.default.accept_source_route=0 net.core.default_qdisc=fq_codel \
 	fs.protected_hardlinks=1 fs.protected_symlinks=1 fs.protected_regular=2 fs.protected_fifos=1 kernel.pid_max=4194304
 
-if [ "$kind" = docker ]; then # on Ubuntu, which also sets rp_filter for all interfaces
+if [ "$kind" != bare ]; then # on Ubuntu, which also sets rp_filter for all interfaces
 	modprobe br_netfilter
 	sysctl -q net.ipv4.ip_forward=1 net.ipv4.conf.all.rp_filter=2
 	ip link add docker0 up type bridge
@@ -31,4 +31,22 @@ fi
 export GOFLAGS="${GOFLAGS:-} -toolexec=build-on-the-host-with-testenv"
 
 unset CNIKIT_GUEST CNIKIT_GUEST_OUT
+
+if [ "$kind" = laptop ]; then
+	modprobe -a wireguard ipip sit # with the last two, every namespace has tunl0 and sit0, as in Docker Desktop
+	chmod 666 /dev/net/tun
+
+	# The user gets at the tests, at the programs that they have built, and at the list of skips.
+	for dir in "$PWD" "$1" "${XDG_CACHE_HOME:-$HOME/.cache}"/cnikit/testenv/*; do
+		while [ -n "$dir" ]; do
+			[ ! -d "$dir" ] || chmod o+rx "$dir"
+			dir=${dir%/*}
+		done
+	done
+	chmod 777 "${CNIKIT_SKIPS%/*}"
+
+	top=$PWD
+	until [ -e "$top/scripts/userns.sh" ]; do top=${top%/*}; done
+	exec setpriv --reuid=54321 --regid=54321 --clear-groups "$top/scripts/userns.sh" "$@"
+fi
 exec "$@"

@@ -9,7 +9,8 @@
 // run when you repeat the same tests on another kernel.
 //
 // The guest does not tell the tests that it is one. It has the settings of a machine with systemd and Docker, or with
-// CNIKIT_MACHINE=bare of one without Docker and br_netfilter. CI and CNIKIT_SCALE apply as on this machine.
+// CNIKIT_MACHINE=bare of one without Docker and br_netfilter. With CNIKIT_MACHINE=laptop, it also has the modules
+// wireguard, ipip and sit loaded, and an ordinary user runs the tests. CI and CNIKIT_SCALE apply as on this machine.
 package main
 
 import (
@@ -66,8 +67,8 @@ func run(ctx context.Context, line string, command []string) error {
 		return fmt.Errorf("usage: %s=6.1 go test -exec kerneltier PACKAGES", kernelVariable)
 	}
 	machine := cmp.Or(os.Getenv(machineVariable), "docker")
-	if machine != "docker" && machine != "bare" {
-		return fmt.Errorf("%s=%s: use docker or bare", machineVariable, machine)
+	if !slices.Contains([]string{"docker", "bare", "laptop"}, machine) {
+		return fmt.Errorf("%s=%s: use docker, bare or laptop", machineVariable, machine)
 	}
 	kernel, err := kernels.Find(line)
 	if err != nil {
