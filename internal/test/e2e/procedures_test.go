@@ -57,6 +57,7 @@ func TestProcedures(t *testing.T) {
 		{"from " + thirdRelease, o.testThirdRelease},
 		{"from " + secondRelease, o.testSecondRelease},
 		{"from " + firstRelease, o.testFirstRelease},
+		{"leaving", o.testLeaving},
 	}
 	ran := 0
 	for _, scenario := range scenarios {
