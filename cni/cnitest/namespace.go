@@ -15,7 +15,6 @@ import (
 	"github.com/cnikit/cnikit/cni"
 	"github.com/cnikit/cnikit/internal/kernel/netns"
 	"github.com/cnikit/cnikit/internal/kernel/nl"
-	"github.com/cnikit/cnikit/internal/test/testenv"
 )
 
 // Namespace is a handle on a network namespace. It is safe for concurrent use.
@@ -253,8 +252,9 @@ func parseSNMP6(text string, into map[string]uint64) {
 }
 
 // Supports returns nil if this process can create network namespaces and, in them, links
-// of the kinds: "bridge", "veth" or "vxlan". Otherwise the error names the missing
-// requirement. It tests this in a temporary namespace.
+// of the kinds: "bridge", "veth" or "vxlan". The kind "nft_fib" is the module that host
+// ports need. Otherwise the error names the missing requirement. It tests this in a
+// temporary namespace.
 func Supports(kinds ...string) error {
 	n, err := NewNamespace()
 	if err != nil {
@@ -263,8 +263,8 @@ func Supports(kinds ...string) error {
 	_ = n.Close()
 
 	for _, kind := range kinds {
-		if err := testenv.Probe(testenv.Feature(kind)); err != nil {
-			return fmt.Errorf("links of kind %s: %w", kind, err)
+		if err := probe(kind); err != nil {
+			return fmt.Errorf("the kernel's %s: %w", kind, err)
 		}
 	}
 	return nil

@@ -195,7 +195,7 @@ func TestSupports(t *testing.T) {
 		err := cnitest.Supports(string(f)) // some kernels lack features
 		require.True(t, err == nil || errors.Is(err, syscall.EOPNOTSUPP), err)
 	}
-	require.ErrorContains(t, cnitest.Supports("veth", "wormhole"), "links of kind wormhole")
+	require.ErrorContains(t, cnitest.Supports("veth", "wormhole"), "the kernel's wormhole")
 }
 
 func TestExecutor(t *testing.T) {

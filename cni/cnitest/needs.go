@@ -1,12 +1,14 @@
 package cnitest
 
 import (
+	"sync"
 	"testing"
 
+	"github.com/cnikit/cnikit/internal/kernel/nft"
 	"github.com/cnikit/cnikit/internal/test/testenv"
 )
 
-// Need declares that a test creates network namespaces and, in them, links of the kinds
+// Need declares that a test creates network namespaces and, in them, uses the kinds
 // that [Supports] lists. Like the other requirement helpers, it skips the test with the
 // reason if a requirement is not met, or fails it if CI=true is in the environment.
 // With "go test -short" it always skips the test.
@@ -14,9 +16,27 @@ func Need(t testing.TB, kinds ...string) {
 	t.Helper()
 	testenv.NetAdmin(t)
 	for _, kind := range kinds {
-		testenv.Kernel(t, testenv.Feature(kind))
+		testenv.Need(t, "the kernel's "+kind, probe(kind))
 	}
 }
+
+// probe tries a kind of link, or the nftables expression that host ports need.
+func probe(kind string) error {
+	if kind == "nft_fib" {
+		return probeFIB()
+	}
+	return testenv.Probe(testenv.Feature(kind))
+}
+
+//nolint:gochecknoglobals // the kernel takes milliseconds to abort each trial
+var probeFIB = sync.OnceValue(func() error {
+	n, err := NewNamespace()
+	if err != nil {
+		return err
+	}
+	defer n.Close()
+	return n.Do(nft.ProbeFIB)
+})
 
 // NeedRoot declares that a test mounts the objects that it creates, as [CreateNamespace]
 // does.

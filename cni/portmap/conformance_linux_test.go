@@ -12,6 +12,7 @@ import (
 )
 
 func TestConformance(t *testing.T) {
+	cnitest.Need(t, "nft_fib")
 	testenv.Kernel(t, testenv.Veth)
 	target, err := cnitest.KnownTarget("portmap", "")
 	require.NoError(t, err)

@@ -16,6 +16,7 @@ import (
 	"github.com/stretchr/testify/require"
 
 	"github.com/cnikit/cnikit/cni"
+	"github.com/cnikit/cnikit/cni/cnitest"
 	"github.com/cnikit/cnikit/cni/netif"
 	"github.com/cnikit/cnikit/cni/portmap"
 	"github.com/cnikit/cnikit/internal/test/plugintest"
@@ -71,6 +72,7 @@ func (n *node) filterBridge(t *testing.T, on bool) {
 
 func newNode(t testing.TB) *node {
 	t.Helper()
+	cnitest.Need(t, "nft_fib")
 	n := &node{space: newSpace(t, "node"), world: newSpace(t, "world")}
 	_, _, err := n.EnsureBridge(netif.Bridge{Name: "cni0"})
 	require.NoError(t, err)

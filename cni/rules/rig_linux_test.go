@@ -17,6 +17,7 @@ import (
 
 	"github.com/cnikit/cnikit/cni"
 	"github.com/cnikit/cnikit/cni/bridge"
+	"github.com/cnikit/cnikit/cni/cnitest"
 	"github.com/cnikit/cnikit/cni/netif"
 	"github.com/cnikit/cnikit/cni/portmap"
 	"github.com/cnikit/cnikit/cni/ptp"
@@ -49,6 +50,7 @@ type node struct {
 
 func newNode(t *testing.T, kind string) *node {
 	t.Helper()
+	cnitest.Need(t, "nft_fib")
 	n := &node{t: t, space: newSpace(t), world: newSpace(t), kind: kind}
 	n.config = rules.Config{Network: "pods", Bridge: "cni0", Dir: t.TempDir() + "/rules", NetNS: n.Path()}
 	n.keys = map[string]any{

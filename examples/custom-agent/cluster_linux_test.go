@@ -122,6 +122,7 @@ func TestTheAgentHasUnder100Lines(t *testing.T) {
 }
 
 func TestFromTheStartToUninstall(t *testing.T) {
+	cnitest.Need(t, "nft_fib")
 	one, two := newCluster(t)
 	for _, n := range []*overlaytest.Node{one, two} {
 		await(t, "the metrics show a ready agent", func() bool {

@@ -72,6 +72,7 @@ spec: {podSelector: {}, policyTypes: [Ingress]}`)
 }
 
 func TestAHostPortLeadsToItsPod(t *testing.T) {
+	cnitest.Need(t, "nft_fib")
 	_, one, two := deploy(t, "")
 	ports := []map[string]any{{"hostPort": 8080, "containerPort": 80, "protocol": "tcp"}}
 	web, err := two.TryAddPod("default/web", map[string]any{"portMappings": ports})

@@ -22,6 +22,7 @@ type machine struct {
 }
 
 func newMachine(t *testing.T) *machine {
+	cnitest.Need(t, "nft_fib")
 	cnitest.Need(t, "bridge", "veth")
 	m := &machine{host: host{t, t.TempDir()}, node: namespace(t)}
 	for _, name := range []string{"cnikit-bridge", "cnikit-portmap"} {

@@ -9,6 +9,7 @@ import (
 
 	"github.com/stretchr/testify/require"
 
+	"github.com/cnikit/cnikit/cni/cnitest"
 	"github.com/cnikit/cnikit/overlay/filter"
 )
 
@@ -55,6 +56,7 @@ func (n *node) visits(sizes string) func() map[string]int {
 
 // The counts are for one datagram, inside and outside of the tunnel.
 func TestAPacketBetweenPodsPassesFewRules(t *testing.T) {
+	cnitest.Need(t, "nft_fib")
 	t.Parallel()
 	for name, test := range map[string]struct {
 		config           filter.Config

@@ -7,6 +7,7 @@ import (
 
 	"github.com/stretchr/testify/require"
 
+	"github.com/cnikit/cnikit/cni/cnitest"
 	"github.com/cnikit/cnikit/internal/kernel/nft"
 	"github.com/cnikit/cnikit/internal/test/guest"
 	"github.com/cnikit/cnikit/internal/test/rig"
@@ -14,6 +15,7 @@ import (
 
 // If the kernel's form of a rule counted as a change, an agent would write its rules for ever.
 func TestTableFindsItsRules(t *testing.T) {
+	cnitest.Need(t, "nft_fib")
 	c := tableConfig{
 		network: "net", tunnel: tunnelID{Port: 4789, VNI: 5000}, others: []tunnelID{{Port: 8472, VNI: 1}},
 		blockBits: [2]int{24, 64}, inside: []string{"cni0"}, address: netip.MustParseAddr("192.0.2.1"),

@@ -56,6 +56,7 @@ type node struct {
 }
 
 func newNode(t *testing.T, kind string) *node {
+	cnitest.Need(t, "nft_fib")
 	return &node{space: newSpace(t), kind: kind, leases: t.TempDir()}
 }
 

@@ -9,6 +9,7 @@ import (
 	"github.com/stretchr/testify/require"
 	"golang.org/x/sys/unix"
 
+	"github.com/cnikit/cnikit/cni/cnitest"
 	"github.com/cnikit/cnikit/internal/kernel/netns"
 	"github.com/cnikit/cnikit/internal/kernel/nft"
 	"github.com/cnikit/cnikit/internal/kernel/nlmsg"
@@ -29,6 +30,7 @@ func openOnNewNode[T any](t *testing.T, open func() (T, error)) (handle T) {
 }
 
 func onNewNode(t *testing.T, test func(*table)) {
+	cnitest.Need(t, "nft_fib")
 	for _, table := range []*table{
 		openOnNewNode(t, OpenPortMap).table,
 		openOnNewNode(t, func() (*Masquerade, error) { return OpenMasquerade("") }).table,
@@ -92,6 +94,7 @@ func TestRulesWithoutCountersAreAcceptedAndReplaced(t *testing.T) {
 
 // A container of the first release passes CHECK before an ADD or an agent has replaced the rules, and keeps its ports.
 func TestReleasedRulesAreAcceptedAndReplaced(t *testing.T) {
+	cnitest.Need(t, "nft_fib")
 	p := openOnNewNode(t, OpenPortMap)
 	defer p.Close()
 	owner, all := Owner{"net", "old", "eth0"}, []Range{RangeOf(netip.MustParsePrefix("0.0.0.0/0"))}
