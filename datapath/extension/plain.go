@@ -7,18 +7,31 @@ import (
 	"context"
 	"errors"
 	"fmt"
-	"io/fs"
-	"os"
-	"path/filepath"
 	"slices"
-	"sync"
 	"time"
-
-	"github.com/cilium/ebpf"
 
 	"github.com/cnikit/cnikit/datapath"
 	"github.com/cnikit/cnikit/datapath/extension/internal/wire"
 )
+
+// plainTimeout limits Server.Prepare, as cnikit's host does. Cilium would wait until the pod's start fails.
+const plainTimeout = 10 * time.Second
+
+// ask calls Server.Prepare. Only that has a limit, because sound loads queue behind each other afterward.
+func (s *service) ask(ctx context.Context, r *Request) (Answer, error) {
+	if !r.Plain {
+		return s.server.Prepare(ctx, r)
+	}
+
+	ctx, cancel := context.WithTimeout(ctx, plainTimeout)
+	defer cancel()
+
+	answer, err := s.server.Prepare(ctx, r)
+	if err != nil {
+		return answer, err
+	}
+	return answer, answer.checkPlain()
+}
 
 // checkPlainLoad returns an error if a plain host is already known to be unable to load the answer.
 func (s *service) checkPlainLoad(r *Request, a Answer) error {
@@ -27,7 +40,7 @@ func (s *service) checkPlainLoad(r *Request, a Answer) error {
 			return err
 		}
 	}
-	return s.failures.recent(loadKey(r.Context.Kind, a.Hooks))
+	return s.failures.recent(loadKey(r.Context.Kind, a.Hooks), r.Context.place())
 }
 
 // checkPlain refuses an answer whose meaning would change on a host that ignores our additions to Cilium's protocol.
@@ -67,73 +80,4 @@ func (r *Request) checkPlainHook(h Hook) error {
 
 func (r *Request) isTailCalled(program string) bool {
 	return wire.IsTailCalled(program, r.Programs[program].SectionName)
-}
-
-// Prepare repeats a failure for a time that doubles between these limits. The first must outlast Cilium's next attempt,
-// and is also how long a passing error blocks pods with Always.
-const minHold, maxHold = 5 * time.Second, 5 * time.Minute
-
-// loadFailures remembers which hooks have failed to load.
-type loadFailures struct {
-	mu    sync.Mutex
-	byKey map[string]loadFailure
-}
-
-type loadFailure struct {
-	err   error
-	hold  time.Duration
-	until time.Time
-}
-
-// loadKey identifies the loads that are likely to fail together. It ignores constants, which may differ for each pod.
-func loadKey(kind Kind, hooks []Hook) string {
-	var parts []string
-	for _, h := range hooks {
-		parts = append(parts, fmt.Sprintln(h.Entrypoint, h.Kind, h.Program))
-	}
-
-	slices.Sort(parts) // an extension may iterate over Request.Programs
-	return digest(kind, parts)
-}
-
-// note records the result of a load. It excuses one that the host seems to have abandoned, but not two in a row,
-// because an extension that hangs or lacks the host's bpffs looks the same.
-func (f *loadFailures) note(key string, err error, abandoned bool) (excused bool) {
-	f.mu.Lock()
-	defer f.mu.Unlock()
-
-	last, failedBefore := f.byKey[key]
-	switch {
-	case err == nil:
-		delete(f.byKey, key)
-	case abandoned && !failedBefore:
-		f.byKey[key] = loadFailure{}
-		return true
-	case !time.Now().Before(last.until): // concurrent loads count once
-		hold := min(max(2*last.hold, minHold), maxHold)
-		f.byKey[key] = loadFailure{err: err, hold: hold, until: time.Now().Add(hold)}
-	}
-	return false
-}
-
-// recent returns the last failure, until it is time to try again.
-func (f *loadFailures) recent(key string) error {
-	f.mu.Lock()
-	defer f.mu.Unlock()
-
-	if last := f.byKey[key]; time.Now().Before(last.until) {
-		return fmt.Errorf("the hooks are withheld for %v after they failed to load: %w", last.hold, last.err)
-	}
-	return nil
-}
-
-// isAbandoned reports whether the host has canceled the call, or removed a slot's program or directory.
-func isAbandoned(ctx context.Context, w *wire.InstrumentRequest) bool {
-	return ctx.Err() != nil || slices.ContainsFunc(w.Hooks, func(slot *wire.Slot) bool {
-		target, openErr := ebpf.NewProgramFromID(ebpf.ProgramID(slot.AttachTarget.GetProgramId()))
-		_ = target.Close()
-
-		_, statErr := os.Stat(filepath.Dir(slot.PinPath))
-		return errors.Is(openErr, fs.ErrNotExist) || errors.Is(statErr, fs.ErrNotExist)
-	})
 }

@@ -4,12 +4,15 @@ import (
 	"context"
 	"errors"
 	"io/fs"
+	"log/slog"
+	"strings"
 	"testing"
 	"testing/synctest"
 	"time"
 
 	"github.com/cilium/ebpf"
 	"github.com/stretchr/testify/require"
+	"google.golang.org/grpc"
 
 	"github.com/cnikit/cnikit/datapath"
 	"github.com/cnikit/cnikit/datapath/extension/internal/wire"
@@ -86,25 +89,65 @@ func TestPrepareRepeatsAFailedLoad(t *testing.T) {
 	}
 }
 
-func TestFailuresAreHeldLongerEachTime(t *testing.T) {
+func podRequest(name, link string) *wire.PrepareRequest {
+	request := plainRequest(Pod)
+	request.AttachmentContext = Context{Kind: Pod, Interface: link, PodNamespace: "shop", PodName: name}.encode()
+	return request
+}
+
+func TestAnAnswerWithoutHooksKeepsAnotherPodsFailure(t *testing.T) {
+	s, hook := serviceWith(t, Hook{}), Hook{Entrypoint: "cil_from_container", Kind: datapath.Pre}
+	probe := func(request *wire.PrepareRequest, answer Answer, failure error) error {
+		s.server.Prepare = func(context.Context, *Request) (Answer, error) { return answer, failure }
+		if response, _ := s.Prepare(t.Context(), request); len(response.GetHooks()) > 0 {
+			load := &wire.InstrumentRequest{AttachmentContext: request.AttachmentContext, Cookie: response.Cookie}
+			_, err := s.Instrument(t.Context(), load)
+			require.NoError(t, err)
+		}
+		return s.inbox.take(t.Context()).Err()
+	}
+
+	refused := errors.New("refused")
+	require.ErrorIs(t, probe(podRequest("video", "lxc1"), Answer{}, refused), refused)
+	require.ErrorIs(t, probe(podRequest("dns", "lxc2"), Answer{}, nil), refused)
+	require.NoError(t, probe(podRequest("video", "lxc3"), Answer{}, nil), "the pod no longer needs hooks")
+
+	require.ErrorIs(t, probe(podRequest("video", "lxc3"), Answer{}, refused), refused)
+	require.NoError(t, probe(podRequest("audio", "lxc4"), Answer{Hooks: []Hook{hook}}, nil), "the release works")
+}
+
+func TestTheLogNamesThePodThatLosesItsHooks(t *testing.T) {
+	var log strings.Builder
+	s := serviceWith(t, Hook{Entrypoint: "absent", Kind: datapath.Pre})
+	s.log = slog.New(slog.NewTextHandler(&log, nil))
+
+	request := podRequest("web", "lxc1")
+	prepare := func(ctx context.Context, _ any) (any, error) { return s.Prepare(ctx, request) }
+	_, err := s.intercept(t.Context(), request, &grpc.UnaryServerInfo{}, prepare)
+	require.Error(t, err)
+	require.Contains(t, log.String(), "place=shop/web")
+}
+
+func TestPrepareGetsTenSecondsOnAPlainHost(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		f, refused := loadFailures{byKey: map[string]loadFailure{}}, errors.New("refused")
-		held := func(loads int, abandoned bool) (seconds int) {
-			for range loads {
-				f.note("key", refused, abandoned)
-			}
-			for ; f.recent("key") != nil; seconds++ {
-				time.Sleep(time.Second)
-			}
-			return seconds
+		s := serviceWith(t, Hook{})
+		s.server.Prepare = func(ctx context.Context, _ *Request) (Answer, error) {
+			<-ctx.Done()
+			return Answer{}, ctx.Err()
+		}
+		waited := func(request *wire.PrepareRequest) time.Duration {
+			ctx, cancel := context.WithTimeout(t.Context(), time.Minute)
+			defer cancel()
+
+			began := time.Now()
+			_, err := s.Prepare(ctx, request)
+			require.ErrorIs(t, err, context.DeadlineExceeded)
+			return time.Since(began)
 		}
 
-		for _, want := range []int{5, 10, 20, 40, 80, 160, 300, 300} {
-			require.Equal(t, want, held(30, false))
-		}
-
-		f.note("key", nil, false)
-		require.Equal(t, 0, held(1, true))
-		require.Equal(t, 5, held(1, true))
+		request := plainRequest(Pod)
+		require.Equal(t, 10*time.Second, waited(request))
+		request.Features = &wire.Features{Slots: true}
+		require.Equal(t, time.Minute, waited(request), "our own host sets the limit")
 	})
 }

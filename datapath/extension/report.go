@@ -24,7 +24,8 @@ type Report struct {
 	Gone []Place
 
 	// Partial is set for a host that does not send reports, such as Cilium. Places then has the result of the last call
-	// for each kind of collection, as far as the extension sees it, and Gone is empty.
+	// for each kind of collection, as far as the extension sees it, and Gone is empty. An answer without hooks does not
+	// replace another place's failure, but a successful load does.
 	Partial bool
 }
 
@@ -179,7 +180,12 @@ func (in *inbox) putCall(c Context, state UseState, err error) {
 	if err != nil {
 		state = Omitted
 	}
-	in.partial[c.Kind] = Place{Name: string(c.Kind), Context: c, State: state, Err: err}
+
+	last := in.partial[c.Kind]
+	hidesFailure := state == Unused && last.Err != nil && last.Context.place() != c.place()
+	if !hidesFailure {
+		in.partial[c.Kind] = Place{Name: string(c.Kind), Context: c, State: state, Err: err}
+	}
 
 	places := slices.SortedFunc(maps.Values(in.partial), func(a, b Place) int { return cmp.Compare(a.Name, b.Name) })
 	in.putLocked(Report{Places: places, Partial: true})

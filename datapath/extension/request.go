@@ -33,6 +33,14 @@ type Context struct {
 	PodNamespace, PodName, Container string // only for Pod; may be empty
 }
 
+// place names a pod across its sandboxes, each of which has another interface, or else a device or the cgroup.
+func (c Context) place() string {
+	if c.PodName != "" {
+		return c.PodNamespace + "/" + c.PodName
+	}
+	return cmp.Or(c.Interface, string(c.Kind))
+}
+
 // Request describes a collection that a host is about to load.
 type Request struct {
 	Context     Context
@@ -47,7 +55,8 @@ type Request struct {
 	// AfterTermination or Requires fails, as does a hook at a program that runs as a tail call.
 	//
 	// Cilium's BestEffort forgives only a failure of Prepare. So after hooks have failed to load on such a host, Serve
-	// fails Prepare for the same hooks: at first for five seconds, and after repeated failures for up to five minutes.
+	// fails Prepare for the same hooks: at first for five seconds, and after repeated failures for up to five minutes. It
+	// does so only for that pod or device, until two different ones have failed with no success in between.
 	Plain bool
 }
 

@@ -29,7 +29,8 @@ type Server struct {
 	Socket  string // its path: the host's directory of sockets, the name of the extension, and [SocketName]
 	Version string // for the host's status
 
-	// Prepare chooses the hooks for a collection.
+	// Prepare chooses the hooks for a collection. Its context ends when the host gives up, and on a plain host after ten
+	// seconds.
 	Prepare func(context.Context, *Request) (Answer, error)
 
 	// Object is the ELF file with the programs of the hooks, compiled with BTF. The host links it if it allows that;
@@ -108,7 +109,7 @@ func newService(s Server) (svc *service, err error) {
 	svc = &service{
 		server: s, log: cmp.Or(s.Log, slog.New(slog.DiscardHandler)),
 		inbox:    inbox{arrived: make(chan struct{}, 1), partial: map[Kind]Place{}},
-		failures: loadFailures{byKey: map[string]loadFailure{}},
+		failures: loadFailures{byKey: map[string]*holds{}},
 	}
 	if err := svc.readCode(); err != nil {
 		return nil, err
@@ -183,7 +184,7 @@ func (s *service) intercept(ctx context.Context, request any,
 ) (_ any, err error) {
 	defer func() {
 		if err != nil {
-			s.log.Warn("call failed", "method", info.FullMethod, "error", err)
+			s.logFailure(info.FullMethod, request, err)
 		}
 		if errors.Is(err, advice.MigrateMap) {
 			_ = grpc.SetTrailer(ctx, metadata.Pairs(wire.MigrateKey, "true")) // the message has the advice anyway
@@ -191,6 +192,15 @@ func (s *service) intercept(ctx context.Context, request any,
 	}()
 	defer recoverPanic(&err)
 	return next(ctx, request)
+}
+
+// logFailure names the place, because on a plain host nothing else tells which pods run without hooks.
+func (s *service) logFailure(method string, request any, err error) {
+	log := s.log
+	if load, ok := request.(interface{ GetAttachmentContext() *wire.Context }); ok {
+		log = log.With("place", decodeContext(load.GetAttachmentContext()).place())
+	}
+	log.Warn("call failed", "method", method, "error", err)
 }
 
 // listen replaces the socket at a path. The file stays after Close, because it may belong to a successor by then.

@@ -9,6 +9,7 @@ import (
 	"slices"
 	"strings"
 	"sync"
+	"time"
 
 	"github.com/cilium/ebpf"
 	"google.golang.org/grpc/metadata"
@@ -63,10 +64,7 @@ func (s *service) prepare(ctx context.Context, w *wire.PrepareRequest) (_ *wire.
 
 	r := decodeRequest(w)
 	r.HostVersion = strings.Join(metadata.ValueFromIncomingContext(ctx, wire.VersionKey), ",")
-	answer, err := s.server.Prepare(ctx, r)
-	if err == nil && r.Plain {
-		err = answer.checkPlain()
-	}
+	answer, err := s.ask(ctx, r)
 	if err != nil {
 		return nil, err
 	}
@@ -141,15 +139,16 @@ func (s *service) Instrument(ctx context.Context, w *wire.InstrumentRequest) (*w
 		return nil, errors.New("the cookie is not from this version of the extension: prepare the collection again")
 	}
 
+	began := time.Now()
 	response, err := s.instrument(ctx, w, c)
 	if c.Reports {
 		return response, err
 	}
 
-	place := decodeContext(w.AttachmentContext)
-	abandoned := err != nil && isAbandoned(ctx, w)
-	if excused := s.failures.note(loadKey(place.Kind, c.Hooks), err, abandoned); !excused {
-		s.inbox.putCall(place, Attached, err)
+	at := decodeContext(w.AttachmentContext)
+	givenUp := err != nil && isGivenUp(ctx, w, time.Since(began))
+	if excused := s.failures.note(loadKey(at.Kind, c.Hooks), at.place(), err, givenUp); !excused {
+		s.inbox.putCall(at, Attached, err)
 	}
 	return response, err
 }

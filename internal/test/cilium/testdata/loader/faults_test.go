@@ -48,16 +48,21 @@ func (n node) register(policy v2alpha1.CiliumDatapathPluginAttachmentPolicy) typ
 
 // addPod loads the programs of the pod shop/web. Its link is lo, through which test runs pass.
 func (n node) addPod(policy v2alpha1.CiliumDatapathPluginAttachmentPolicy) (map[string]*ebpf.Program, error) {
+	return n.loadPod(n.t.Context(), policy, "web", "lo")
+}
+
+func (n node) loadPod(ctx context.Context, policy v2alpha1.CiliumDatapathPluginAttachmentPolicy, name, link string,
+) (map[string]*ebpf.Program, error) {
 	spec := withBTF(extension.Pod, "__sk_buff")
 	spec.Programs["cil_lxc_policy"] = spec.Programs["cil_to_container"].Copy()
 	spec.Programs["cil_lxc_policy"].Name = "cil_lxc_policy"
 	pod := &api.AttachmentContext{Context: &api.AttachmentContext_Lxc{Lxc: &api.AttachmentContext_LXC{
-		Iface:   &api.AttachmentContext_InterfaceInfo{Name: "lo"},
-		PodInfo: &api.AttachmentContext_PodInfo{Namespace: "shop", Name: "web"},
+		Iface:   &api.AttachmentContext_InterfaceInfo{Name: link},
+		PodInfo: &api.AttachmentContext_PodInfo{Namespace: "shop", Name: name},
 	}}}
 
-	c, commit, cleanup, err := load(newLoader(true, n.bpffs+"/operations"), n.t.Context(), slog.Default(), spec,
-		&bpf.CollectionOptions{}, &config.Config{Plugins: n.register(policy).Plugins()}, pod, n.bpffs+"/pod")
+	c, commit, cleanup, err := load(newLoader(true, n.bpffs+"/operations"), ctx, slog.Default(), spec,
+		&bpf.CollectionOptions{}, &config.Config{Plugins: n.register(policy).Plugins()}, pod, n.bpffs+"/"+name)
 	if err != nil {
 		return nil, err
 	}
