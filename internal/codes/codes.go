@@ -153,7 +153,7 @@ const (
 	ExtensionsUnavailable   = "extensions-unavailable"    // the node lacks eBPF, the capabilities, or a usable `-bpf-dir`, or an agent's own programs don't load
 	BPFFSMissing            = "bpffs-missing"             // `-bpf-dir` is not in a BPF file system
 	BPFPinsLost             = "bpf-pins-lost"             // the agent cannot read or restore its pins
-	BPFProgramAhead         = "bpf-program-ahead"         // a foreign program runs first and can skip required hooks; restart the agent, or before Linux 6.6 give that filter a priority above 155
+	BPFProgramAhead         = "bpf-program-ahead"         // a foreign program runs first and can skip required hooks or the agent's own programs; restart the agent, or before Linux 6.6 give that filter a priority above 155
 	BandwidthPluginConflict = "bandwidth-plugin-conflict" // before Linux 6.6, pod hooks conflict with the reference `bandwidth` plugin; use `cnikit-bandwidth`
 	EntrypointsNotAttached  = "entrypoints-not-attached"  // the agent cannot attach or repair its programs; another tool may occupy the hook point
 	PodsWithoutHooks        = "pods-without-hooks"        // pods that started before `-extensions` have no hooks; recreate them

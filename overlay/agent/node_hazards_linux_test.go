@@ -58,6 +58,21 @@ func TestRequiredHooksRunFirst(t *testing.T) {
 	h.awaitNoFinding(t, overtaken())
 }
 
+func TestAProgramAheadOfTheAgentsOwnIsReported(t *testing.T) {
+	long(t)
+	f := newFirewall(t)
+	link := netif.HostName("denied", "eth0")
+	var ahead attach.Point = attach.Clsact{NetNS: f.ns.Path(), Interface: f.linkIndex(t, link)}
+	if hasTCX(t) {
+		ahead = attach.TCX{NetNS: f.ns.Path(), Interface: f.linkIndex(t, link), Before: "*"}
+	}
+
+	other := attachForeign(t, ahead)
+	f.awaitFinding(t, finding{Code: codes.BPFProgramAhead, Subject: link, Text: []string{`"foreign"`}})
+	require.NoError(t, other.Close())
+	f.awaitNoFinding(t, finding{Code: codes.BPFProgramAhead})
+}
+
 // Only a kernel without TCX has the conflict.
 func TestHooksBesideBandwidth(t *testing.T) {
 	long(t)

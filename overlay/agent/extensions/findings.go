@@ -255,8 +255,8 @@ func hooksNothing(s extension.Status, name string) bool {
 	return len(states) == 1 && states[extension.Unused]
 }
 
-// programAhead reports a foreign program that can skip the hooks of a required extension. The agent does not move to
-// the front again by itself, because the other tool may do the same.
+// programAhead reports a foreign program that can skip [Options].Programs or the hooks of a required extension. The
+// agent does not move to the front again by itself, because the other tool may do the same.
 func (x *Host) programAhead(s extension.Status) reconcile.Findings {
 	var required []string
 	for _, e := range s.Extensions {
@@ -268,12 +268,16 @@ func (x *Host) programAhead(s extension.Status) reconcile.Findings {
 	for _, a := range s.Attachments {
 		points, _ := x.attached.Load(a.Name)
 		runsRequired := func(u extension.Use) bool { return hasHooks(u) && slices.Contains(required, u.Name) }
-		if points == nil || !slices.ContainsFunc(a.Extensions, runsRequired) {
+		if points == nil {
 			continue
 		}
 
 		var names []string
 		for point, entrypoint := range points.(attach.Points) {
+			if !x.hasEntrypoint(entrypoint) && !slices.ContainsFunc(a.Extensions, runsRequired) {
+				continue
+			}
+
 			ahead, _ := attach.Ahead(point, entrypoint) // the host reports a point that it cannot read
 			for _, p := range ahead {
 				names = append(names, strconv.Quote(p.Name))
@@ -283,14 +287,14 @@ func (x *Host) programAhead(s extension.Status) reconcile.Findings {
 			continue
 		}
 
-		fix := "configure that program's tool to attach it last, or restart the agent to move its hooks to the front"
+		fix := "configure that program's tool to attach it last, or restart the agent to move its programs to the front"
 		if x.lacksTCX.Load() {
 			fix = fmt.Sprint("give its TC filter a priority above ", filterPriority)
 		}
 		return reconcile.Findings{{
 			Code: codes.BPFProgramAhead, Subject: a.Context.Interface, Fix: fix,
-			Message: fmt.Sprintf("-extensions: the program %s runs first on %s, and can bypass required hooks (policy Always)",
-				slices.Min(names), a.Context.Interface),
+			Message: fmt.Sprintf("the program %s runs first on %s, and can bypass the agent's own programs or "+
+				"required hooks (policy Always)", slices.Min(names), a.Context.Interface),
 		}}
 	}
 	return nil

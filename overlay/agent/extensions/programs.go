@@ -31,10 +31,14 @@ func entrypointPlaces() map[string]extension.Kind {
 	}
 }
 
+func (x *Host) hasEntrypoint(name string) bool {
+	return x.opts.Programs != nil && x.opts.Programs.Programs[name] != nil
+}
+
 // hasProgram reports whether [Options].Programs has an entrypoint for a place.
 func (x *Host) hasProgram(kind extension.Kind) bool {
 	for name, place := range entrypointPlaces() {
-		if place == kind && x.opts.Programs != nil && x.opts.Programs.Programs[name] != nil {
+		if place == kind && x.hasEntrypoint(name) {
 			return true
 		}
 	}
