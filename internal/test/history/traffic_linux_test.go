@@ -112,7 +112,8 @@ func (h *history) receive(s *sandbox, socket *net.UDPConn) {
 		f, sent := h.parse(buffer[:size])
 		f.to = s // a stale host port may have led it to another pod
 
-		// An older datagram was for the IP's previous owner, and has waited for a neighbor after passing the rules.
+		// An older datagram was for the IP's previous owner, and has waited for a neighbor after passing the rules:
+		// docs/design/policy.md, "Limits".
 		if sent.After(s.started) {
 			h.arrivals[f] = arrival{sent, source.Addr()}
 			h.counts["packets"]++
