@@ -10,12 +10,18 @@ import (
 	"github.com/cnikit/cnikit/cni/netif"
 )
 
-// docs/sdk/write-a-plugin.md shows the functions of this file.
+// docs/sdk/write-a-plugin.md shows most functions of this file.
 
 func TestSourceRoutingConforms(t *testing.T) {
 	cnitest.Run(t, cnitest.Target{
 		Handler: sourceRouting().Handler(), Profile: cnitest.ProfileChained,
 		Config: []byte(`{"name": "net", "type": "source-routing"}`),
+	}, cnitest.Options{Strict: true})
+}
+
+func TestCableConforms(t *testing.T) {
+	cnitest.Run(t, cnitest.Target{
+		Handler: cable().Handler(), Profile: cnitest.ProfileInterface, Config: []byte(`{"name": "net", "type": "cable"}`),
 	}, cnitest.Options{Strict: true})
 }
 

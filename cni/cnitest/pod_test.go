@@ -1,0 +1,5 @@
+package cnitest_test
+
+import "testing"
+
+func TestTheExampleOfFakePod(t *testing.T) { testAnnotatedPod(t) }
