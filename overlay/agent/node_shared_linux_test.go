@@ -102,7 +102,7 @@ func TestForeignPluginsCount(t *testing.T) {
 		}
 
 		require.NoError(t, os.Remove(h.path("bin", "mesh")))
-		missing := finding{Code: codes.PluginMissing, Subject: file, Text: []string{"plugins mesh", "reinstall"}}
+		missing := finding{Code: codes.PluginMissing, Subject: file, Text: []string{"lacks mesh", "reinstall"}}
 		assert.Empty(t, h.awaitOnlyFindings(t, missing).Blockers, "no agent has caused it")
 		h.check(t, exitFindings).require(t, "fail", "plugins", missing)
 

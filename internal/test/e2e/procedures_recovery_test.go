@@ -125,7 +125,7 @@ func (o *operator) testNeighbors(t *testing.T) {
 	require.Regexp(t, `^network cnikit: deleted: lost/eth0 .*\n$`, o.run(t, "free leaked IPs"))
 
 	shellOn(t, n, `sed -i 's/^  \]$/, {"type": "mesh"}]/' /etc/cni/net.d/10-cnikit.conflist`)
-	reports("plugins mesh")
+	reports("lacks mesh")
 	o.runOn(t, "reset the conflist", n, ".")
 	reports("Healthy")
 

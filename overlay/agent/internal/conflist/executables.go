@@ -247,8 +247,7 @@ func (s Settings) missingTypes(types []string) []string {
 func (s Settings) pluginMissing(file string, missing []string, fix string) reconcile.Finding {
 	return reconcile.Finding{
 		Code: codes.PluginMissing, Subject: file, Fix: fix,
-		Message: fmt.Sprintf("no pod can start: %s uses the plugins %s, which are missing from %s",
-			file, strings.Join(missing, ", "), s.BinDir),
+		Message: fmt.Sprintf("no pod can start: %s lacks %s, which %s uses", s.BinDir, strings.Join(missing, ", "), file),
 	}
 }
 

@@ -101,7 +101,7 @@ func TestAMeshBehindThinMultus(t *testing.T) {
 
 	for warning, c := range map[string]struct{ ours, copied string }{
 		"outdated copy": {meshed, plain},
-		"plugins mesh":  {plain, meshed},
+		"lacks mesh":    {plain, meshed},
 	} {
 		multus := `{"cniVersion":"0.3.1","name":"multus","type":"multus","delegates":[` + c.copied + `]}`
 		require.NoError(t, os.WriteFile(s.Path(), []byte(c.ours), 0o600))
