@@ -106,6 +106,7 @@ func (c chart) cell(page, row, column string) (string, error) {
 
 // bars returns the bars of a column, from the top down, and their values as the page prints them.
 func (c chart) bars(page, column string, width vg.Length) (*plotter.BarChart, *plotter.Labels, error) {
+	const labelWidth = 0.12 // in units of the baseline
 	var values plotter.Values
 	var ends plotter.XYLabels
 	for _, row := range slices.Backward(c.rows) {
@@ -118,7 +119,12 @@ func (c chart) bars(page, column string, width vg.Length) (*plotter.BarChart, *p
 			return nil, nil, err
 		}
 
-		ends.XYs = append(ends.XYs, plotter.XY{X: value, Y: float64(len(values))})
+		end := value
+		if c.baseline != "" && value > 1-labelWidth {
+			end = max(value, 1) // the baseline would cross the label
+		}
+
+		ends.XYs = append(ends.XYs, plotter.XY{X: end, Y: float64(len(values))})
 		ends.Labels = append(ends.Labels, cell)
 		values = append(values, value)
 	}
