@@ -46,10 +46,6 @@ export CGO_ENABLED ?= 0
 help: ## List the targets.
 	@sed -n 's/^\([a-z0-9-]*\):.*## /\1\t/p' $(MAKEFILE_LIST) | expand -t 17
 
-.PHONY: setup
-setup: ## Install the packages for the lab and the tests (Debian, root).
-	@scripts/setup.sh
-
 .PHONY: setup-lab
 setup-lab:
 	@scripts/lab.sh --check $(LABFLAGS)
@@ -76,6 +72,44 @@ setup-e2e: # only root can run that tier
 
 LAB_PROGRAMS := $(addprefix ./examples/bridge-vxlan/cnikit-,lab agent bridge ipam) ./examples/datapath-extension
 
+# LABFLAGS=-keep needs root. Such a lab stays up, and suggests commands with cnitool.
+.PHONY: lab
+lab: setup-lab $(if $(findstring -keep,$(LABFLAGS)),cnitool) ## Run a three-node cluster on this machine (LABFLAGS='-nodes 5').
+	$(RESTORE_OWNER) CGO_ENABLED=0 GOGC=400 $(GO) build -ldflags=-w -o $(BIN)/ $(LAB_PROGRAMS)
+	@scripts/lab.sh $(BIN) $(LABFLAGS)
+
+.PHONY: test
+test: setup-test ## Run the tests (RUN=regexp; CNIKIT_SCALE=1 adds the long ones, root those of eBPF).
+	@$(RESTORE_OWNER) GO=$(GO) scripts/test.sh $(TESTFLAGS)
+
+.PHONY: unit
+unit: ## Run only the tests that need no namespaces, on any platform.
+	$(GO) test -short $(TESTFLAGS) ./...
+
+.PHONY: fmt
+fmt: linter ## Format the code and sort its imports.
+	$(CACHE)/golangci-lint fmt
+
+.PHONY: vet
+vet: ## Run go vet.
+	$(GO) vet ./...
+	scripts/nested.sh vet
+
+.PHONY: lint
+lint: linter ## Run golangci-lint (built from internal/tools/linters).
+	$(CACHE)/golangci-lint run ./...
+	cd internal/test/e2e && $(CURDIR)/$(CACHE)/golangci-lint run ./...
+	cd internal/test/cilium && $(CURDIR)/$(CACHE)/golangci-lint run ./...
+	cd internal/test/interop && $(CURDIR)/$(CACHE)/golangci-lint run ./...
+	cd internal/tools/charts && $(CURDIR)/$(CACHE)/golangci-lint run ./...
+	cd internal/tools/release && $(CURDIR)/$(CACHE)/golangci-lint run ./...
+
+.PHONY: linter
+linter:
+	@mkdir -p $(CACHE)
+	@GOTOOLCHAIN=auto scripts/retry.sh $(GO) -C internal/tools/linters mod download
+	@CGO_ENABLED=0 $(NEWGO) build -C internal/tools/linters -o $(CURDIR)/$(CACHE)/golangci-lint github.com/golangci/golangci-lint/v2/cmd/golangci-lint
+
 .PHONY: build
 build: cnitool ## Build every executable into bin/.
 	CGO_ENABLED=0 $(GO) build -o $(BIN)/ ./examples/bridge-vxlan/cnikit-* ./examples/bridge-vxlan/kubectl-cnikit ./examples/datapath-extension ./examples/inspect-leases ./examples/run-network
@@ -84,43 +118,9 @@ build: cnitool ## Build every executable into bin/.
 cnitool: setup
 	CGO_ENABLED=0 $(NEWGO) build -C internal/test/interop -o $(CURDIR)/$(BIN)/cnitool github.com/containernetworking/cni/cnitool
 
-# A lab that stays up suggests commands with cnitool.
-.PHONY: lab
-lab: setup-lab $(if $(findstring -keep,$(LABFLAGS)),cnitool) ## Run the three-node cluster on this machine (LABFLAGS='-nodes 5'; -keep needs root).
-	$(RESTORE_OWNER) CGO_ENABLED=0 GOGC=400 $(GO) build -ldflags=-w -o $(BIN)/ $(LAB_PROGRAMS)
-	@scripts/lab.sh $(BIN) $(LABFLAGS)
-
-PINS := internal/tools/release/pins
-
-# The Go of the pins also builds the command, because the output of gzip depends on the version.
-release: NEWGO = GOTOOLCHAIN=$(shell sed -n 's/^go /go/p; s/^toolchain //p' $(PINS)/go.mod | tail -n 1) $(GO)
-
-# The recipes read these variables from the environment, so that the shell does not interpret their values.
-RELEASE_FLAGS := -version "$$VERSION" -registry "$$REGISTRY"
-IMAGE_FLAGS   := $(RELEASE_FLAGS) -arch "$$ARCH" -programs "$$PROGRAMS"
-
-.PHONY: release image deploy releaser pins
-release: releaser ## Write the files of a release to dist/ (VERSION=v0.1.0; REGISTRY is named in chart and manifest).
-	@$(CACHE)/release dist $(RELEASE_FLAGS)
-image: releaser ## Write the image to cnikit.tar and its chart to bin/, and with REGISTRY=host/path push the image (ARCH=amd64).
-	@$(CACHE)/release image $(IMAGE_FLAGS)
-deploy: releaser ## Build, push, install and test the network in the current cluster (REGISTRY=host/path, or kind; VALUES=file; SKIP_TEST=yes).
-	@$(CACHE)/release deploy $(IMAGE_FLAGS) -namespace "$${NAMESPACE:-kube-system}" -values "$$VALUES" -skip-test "$$SKIP_TEST" -- $(HELMFLAGS)
-releaser:
-	@CGO_ENABLED=0 $(NEWGO) build -C internal/tools/release -o $(CURDIR)/$(CACHE)/release .
-
-# Indirect dependencies follow as needed, because their newest versions need not fit together.
-pins: ## Pin the newest Go and the newest dependencies for releases.
-	$(NEWGO) -C $(PINS) get toolchain@latest $$($(GO) list -m -f '{{if not (or .Main .Indirect)}}{{.Path}}@latest{{end}}' all)
-	$(MAKE) tidy
-
-.PHONY: vulncheck
-vulncheck: ## Look for known vulnerabilities in the released programs (VULNDB=URL of another database).
-	scripts/vulncheck.sh
-
-.PHONY: test
-test: setup-test ## Run the tests (RUN=regexp; CNIKIT_SCALE=1 adds the long ones, root those of eBPF).
-	@$(RESTORE_OWNER) GO=$(GO) scripts/test.sh $(TESTFLAGS)
+.PHONY: setup
+setup: ## Install the packages for the lab and the tests (Debian, root).
+	@scripts/setup.sh
 
 .PHONY: guest
 guest: setup-guest ## Run the tests that need another kernel, in emulated machines with Linux 6.12.
@@ -137,16 +137,15 @@ components: setup-e2e
 e2e: components ## Run the tests on a real Kubernetes (root; RUN='TestKubernetes/(nodes|pods)').
 	$(GO) test -C internal/test/e2e -v -p 1 -count=1 -timeout 40m $(TESTFLAGS) . ./agent ./blocks ./chart
 
+# WIDE=yes and POLICY=yes add cases, and PROXY=iptables selects kube-proxy's mode.
 .PHONY: conformance-k8s
-conformance-k8s: components ## Run Kubernetes' network cases, write docs/reference/kubernetes-results.md (root; WIDE=yes, POLICY=yes, PROXY=iptables).
+conformance-k8s: components ## Run Kubernetes' network cases, and write their results page (root).
 	CNIKIT_SUITE=$(CONFORMANCE) CNIKIT_SUITE_WIDE=$(WIDE) CNIKIT_SUITE_PROXY=$(PROXY) CNIKIT_SUITE_POLICY=$(POLICY) \
 		$(GO) test -C internal/test/e2e -v -count=1 -timeout 2h -run '^TestConformance$$' .
 
-.PHONY: unit
-unit: ## Run only the tests that need no namespaces, on any platform.
-	$(GO) test -short $(TESTFLAGS) ./...
-
 # The parts of soak, each an hour at most. An area runs on this machine (soak-cni) and in guests (soak-oldest-cni).
+# Guests look like ordinary machines to the tests: they have systemd's sysctls, Docker's rules and br_netfilter.
+# "make soak-kernels PART=bare" lists the kernels that a part fetches.
 AREAS    := cnitest cni datapath overlay agent rest
 HOST     := $(AREAS) extension
 GUESTS   := $(addprefix oldest-,$(AREAS:agent=agent-1 agent-2)) middle-datapath flowtable bare laptop arm64
@@ -223,7 +222,7 @@ $(GUESTS:%=soak-%):
 	CGO_ENABLED=0 $(GO) build -o $(CACHE)/ ./internal/test/guest/kerneltier
 	$(GUEST_ENV) CNIKIT_KERNEL=$(call kernels,$(@:soak-%=%)) CGO_ENABLED=0 timeout 1h $(GO) test -v -vet=off -exec $(CURDIR)/$(CACHE)/kerneltier \
 		-p 2 -parallel 4 -timeout 1h -skip '$(SKIP)' $(TESTFLAGS) $(PACKAGES)
-soak-history:
+soak-history: # overlapping faults; internal/test/history/doc.go says how to replay a failure
 	CNIKIT_SCALE=$(SOAK_SCALE) $(GO) test -v -count=1 -parallel 4 -timeout 1h $(TESTFLAGS) ./internal/test/history
 soak-api:
 	scripts/api.sh $$(scripts/releases.sh)
@@ -251,7 +250,7 @@ soak-policy: components
 soak-outages: components
 	CNIKIT_SCALE=$(SOAK_SCALE) $(GO) test -C internal/test/e2e -v -count=1 -timeout 1h $(TESTFLAGS) ./agent ./blocks
 	CNIKIT_SCALE=2 $(GO) test -C internal/test/e2e -v -count=1 -timeout 30m -run '^TestKubernetes$$' $(TESTFLAGS) .
-soak-procedures: components
+soak-procedures: components # the commands in docs/run
 	CNIKIT_SCALE=2 $(GO) test -C internal/test/e2e -v -count=1 -timeout 1h -run '^TestProcedures$$' $(TESTFLAGS) .
 soak-flannel: components
 	CNIKIT_SCALE=2 $(GO) test -C internal/test/e2e -v -count=1 -timeout 1h -run '^TestFromFlannel$$' $(TESTFLAGS) .
@@ -266,54 +265,60 @@ soak-kind: # "make image" fetches the release's Go before the sandbox cuts off t
 	@scripts/setup.sh $(if $(SANDBOX),sandbox,kind)
 	$(if $(SANDBOX),$(MAKE) image REGISTRY= ARCH=$$($(GO) env GOARCH))
 	CNIKIT_SCALE=2 $(SANDBOX) $(GO) test -C internal/test/e2e -v -count=1 -timeout 1h -run '^TestKind$$' $(TESTFLAGS) .
-soak-release: components # of the last commit
+soak-release: components # builds the last commit twice, and uses it without a clone
 	@scripts/setup.sh image
 	timeout 40m scripts/reproduce.sh
 	CNIKIT_SCALE=2 $(GO) test -C internal/test/e2e -v -count=1 -timeout 30m -run '^TestRelease$$' $(TESTFLAGS) .
 	timeout 30m scripts/tagged.sh
 	timeout 15m scripts/dockerfile.sh
 
+# CASES=regexp and PLUGINS=regexp select a part.
 .PHONY: conformance
-conformance: setup-guest ## Run the kit on the reference plugins and ours, write docs/reference/conformance-results.md (root; CASES=regexp PLUGINS=regexp).
+conformance: setup-guest ## Run the kit on the reference plugins and ours, and write its results page (root).
 	CNIKIT_SCALE=1 CNIKIT_CONFORMANCE=$(CONFORMANCE) CNIKIT_CONFORMANCE_CASES='$(CASES)' $(GO) test -v -count=1 -timeout 1h -run '^TestConformance$$/^of$$/($(PLUGINS))' ./cni/cnitest
 
+# BENCH=PacketTime or BENCH=PacketInstructions compares a packet with flannel's.
 .PHONY: bench
-bench: setup-bench ## Run the benchmarks (BENCH=regexp; BENCH=PacketTime or PacketInstructions compares a packet with flannel's).
+bench: setup-bench ## Run the benchmarks (BENCH=regexp).
 	$(GO) test -run '^$$' -bench '$(BENCH)' -benchmem $(TESTFLAGS) ./...
 	$(NEWGO) test -C internal/test/interop -run '^$$' -bench '$(BENCH)' -timeout 1h $(TESTFLAGS) .
 
 .PHONY: figures
-figures: setup-bench ## Run the main benchmarks, write docs/reference/benchmarks.md and its charts (root, an idle machine; 20 minutes; TABLES=bridge,ipam).
+figures: setup-bench ## Write the benchmarks page and its charts (root, an idle machine, 20 minutes).
 	$(GO) run ./internal/tools/figures -only '$(TABLES)'
 	$(NEWGO) run -C internal/tools/charts .
 
-.PHONY: fmt
-fmt: linter ## Format the code and sort its imports.
-	$(CACHE)/golangci-lint fmt
+PINS := internal/tools/release/pins
+
+# The Go of the pins also builds the command, because the output of gzip depends on the version.
+release: NEWGO = GOTOOLCHAIN=$(shell sed -n 's/^go /go/p; s/^toolchain //p' $(PINS)/go.mod | tail -n 1) $(GO)
+
+# The recipes read these variables from the environment, so that the shell does not interpret their values.
+RELEASE_FLAGS := -version "$$VERSION" -registry "$$REGISTRY"
+IMAGE_FLAGS   := $(RELEASE_FLAGS) -arch "$$ARCH" -programs "$$PROGRAMS"
+
+.PHONY: release image deploy releaser pins
+release: releaser ## Write the files of a release to dist/ (VERSION=v0.1.0 REGISTRY=host/path).
+	@$(CACHE)/release dist $(RELEASE_FLAGS)
+image: releaser ## Write cnikit.tar and its chart, and with REGISTRY=host/path push the image.
+	@$(CACHE)/release image $(IMAGE_FLAGS)
+deploy: releaser ## Build, install and test the network in the current cluster (REGISTRY=host/path).
+	@$(CACHE)/release deploy $(IMAGE_FLAGS) -namespace "$${NAMESPACE:-kube-system}" -values "$$VALUES" -skip-test "$$SKIP_TEST" -- $(HELMFLAGS)
+releaser:
+	@CGO_ENABLED=0 $(NEWGO) build -C internal/tools/release -o $(CURDIR)/$(CACHE)/release .
+
+# Indirect dependencies follow as needed, because their newest versions need not fit together.
+pins: ## Pin the newest Go and the newest dependencies for releases.
+	$(NEWGO) -C $(PINS) get toolchain@latest $$($(GO) list -m -f '{{if not (or .Main .Indirect)}}{{.Path}}@latest{{end}}' all)
+	$(MAKE) tidy
+
+.PHONY: vulncheck
+vulncheck: ## Look for known vulnerabilities in the released programs.
+	scripts/vulncheck.sh
 
 .PHONY: manifests
 manifests: ## Generate cnikit.yaml and the other manifests from the chart.
 	scripts/manifests.sh
-
-.PHONY: vet
-vet: ## Run go vet.
-	$(GO) vet ./...
-	scripts/nested.sh vet
-
-.PHONY: lint
-lint: linter ## Run golangci-lint (built from internal/tools/linters).
-	$(CACHE)/golangci-lint run ./...
-	cd internal/test/e2e && $(CURDIR)/$(CACHE)/golangci-lint run ./...
-	cd internal/test/cilium && $(CURDIR)/$(CACHE)/golangci-lint run ./...
-	cd internal/test/interop && $(CURDIR)/$(CACHE)/golangci-lint run ./...
-	cd internal/tools/charts && $(CURDIR)/$(CACHE)/golangci-lint run ./...
-	cd internal/tools/release && $(CURDIR)/$(CACHE)/golangci-lint run ./...
-
-.PHONY: linter
-linter:
-	@mkdir -p $(CACHE)
-	@GOTOOLCHAIN=auto scripts/retry.sh $(GO) -C internal/tools/linters mod download
-	@CGO_ENABLED=0 $(NEWGO) build -C internal/tools/linters -o $(CURDIR)/$(CACHE)/golangci-lint github.com/golangci/golangci-lint/v2/cmd/golangci-lint
 
 CROSS := darwin/arm64 windows/amd64 linux/arm64
 
