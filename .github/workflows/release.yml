@@ -1,5 +1,5 @@
 # Publishes a tag: the image and the chart in the owner's registry on GitHub, and dist/ as a release.
-# CONTRIBUTING.md has the steps before and after.
+# docs/maintain.md has the steps before and after.
 name: release
 
 on:

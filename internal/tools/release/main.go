@@ -8,6 +8,10 @@
 //	release licenses PACKAGE...        prints the licenses of their dependencies, for the Dockerfile
 //	release registry ADDRESS           serves an empty registry on loopback for tests, and prints its address
 //
+// docs/run/install.md lists the variables. dist needs VERSION. Without REGISTRY, the image is localhost/cnikit, and is
+// not pushed. Without ARCH, image builds for amd64 and arm64, or with PROGRAMS for this machine. deploy keeps the
+// earlier Helm values except uninstall, and skips its test after an uninstall or during an OnDelete rollout.
+//
 // It reads the credentials of registries from the files of "docker login" and "podman login".
 package main
 
