@@ -184,7 +184,7 @@ func (s *service) intercept(ctx context.Context, request any,
 ) (_ any, err error) {
 	defer func() {
 		if err != nil {
-			s.logFailure(info.FullMethod, request, err)
+			s.logFor(request).Warn("call failed", "method", info.FullMethod, "error", err)
 		}
 		if errors.Is(err, advice.MigrateMap) {
 			_ = grpc.SetTrailer(ctx, metadata.Pairs(wire.MigrateKey, "true")) // the message has the advice anyway
@@ -194,13 +194,12 @@ func (s *service) intercept(ctx context.Context, request any,
 	return next(ctx, request)
 }
 
-// logFailure names the place, because on a plain host nothing else tells which pods run without hooks.
-func (s *service) logFailure(method string, request any, err error) {
-	log := s.log
+// logFor names a request's place, because on a plain host nothing else tells which pods run without hooks.
+func (s *service) logFor(request any) *slog.Logger {
 	if load, ok := request.(interface{ GetAttachmentContext() *wire.Context }); ok {
-		log = log.With("place", decodeContext(load.GetAttachmentContext()).place())
+		return s.log.With("place", decodeContext(load.GetAttachmentContext()).place())
 	}
-	log.Warn("call failed", "method", method, "error", err)
+	return s.log
 }
 
 // listen replaces the socket at a path. The file stays after Close, because it may belong to a successor by then.
