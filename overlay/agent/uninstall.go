@@ -48,8 +48,7 @@ restored. A conflist or bridge of another program also blocks removal, unless yo
 an empty -conflist or -bridge. After any other error, the independent steps still run; the
 plugins are removed only when everything else is gone.
 
-If the runtime has the conflist of another network, that network's pods don't block removal, and
-a bridge that they use stays. This needs our own bridge or ptp plugin, whose links have aliases.`,
+With our bridge or ptp plugin, pods of another conflist don't block removal, and keep the bridge.`,
 		Flags: o.uninstallFlags,
 		Run: func(ctx context.Context, f *cli.Flags) error {
 			if err := o.configure(ctx, f, o.validateUninstall, host.CheckPrivileges); err != nil {
@@ -334,10 +333,9 @@ func (r removal) podsLeft(links []netif.Link) error {
 		return nil
 	}
 
-	const few = 3
+	examples := strings.Join(left[:min(len(left), 3)], ", ")
 	return fmt.Errorf("%d pod interfaces of network %q are still attached, such as %s; delete the pods and try again, "+
-		"but first stop any DaemonSet that would recreate them",
-		len(left), r.Network, strings.Join(left[:min(len(left), few)], ", "))
+		"but first stop any DaemonSet that would recreate them", len(left), r.Network, examples)
 }
 
 // foreignBridge returns an error if our plugin did not create the bridge.

@@ -40,12 +40,8 @@ func Snapshot(ctx context.Context) ([]netif.Link, error) {
 
 // Watch calls changed after each change of the node's links, until ctx ends.
 func Watch(ctx context.Context, changed func()) error {
-	ns, err := netif.Current()
-	if err != nil {
-		return err
-	}
-	defer ns.Close()
-	return ns.Watch(ctx, changed)
+	_, err := read(func(ns *netif.Namespace) (any, error) { return nil, ns.Watch(ctx, changed) })
+	return err
 }
 
 // Named returns the link with the given name, and whether the list has one.
