@@ -1,7 +1,7 @@
 // Command count-and-drop puts the hooks of two teams before a TC program: one counts datagrams, and the other drops
 // those for TFTP. The meter runs first, so it counts dropped datagrams, too.
 //
-//	go run -exec sudo ./examples/count-and-drop
+//	go run -exec sudo ./examples/count-and-drop   # in a clone; as root, omit "-exec sudo"
 //
 // It works on veth pairs between temporary network namespaces, and needs Linux 6.6.
 package main

@@ -1,12 +1,12 @@
 // Command minimal-plugin is a whole CNI plugin, with a handler for each command of the lifecycle. It is chained behind
 // a plugin that makes the container's interface, and adds name servers to the result. To call it as a runtime does,
-// on Linux:
+// in a clone on Linux:
 //
 //	unshare -rn sleep 600 & # a container's network namespace
 //	echo '{"cniVersion": "1.1.0", "name": "lan", "prevResult": {}, "dns": {"nameservers": ["192.0.2.53"]}}' |
 //		CNI_COMMAND=ADD CNI_CONTAINERID=c1 CNI_IFNAME=eth0 CNI_NETNS=/proc/$!/ns/net go run ./examples/minimal-plugin
 //
-// In package cni, the examples of Chain and Request.Undo show several plugins, and what happens when one fails.
+// cni/example_test.go shows Chain with several plugins, and Undo when one of them fails.
 package main
 
 import (
