@@ -5,6 +5,7 @@ import (
 	"errors"
 	"net/netip"
 	"slices"
+	"syscall"
 	"time"
 
 	"github.com/cnikit/cnikit/cni"
@@ -150,7 +151,9 @@ func (n node) publish(ctx context.Context, r *request, targets []nat.Target) err
 			return err
 		}
 		if r.Config.RulesDir != "" {
-			if err := n.ports.Record(owner(r), n.hostEnd(r)); err != nil {
+			if err := n.ports.Record(owner(r), n.hostEnd(r)); errors.Is(err, syscall.ENOSPC) {
+				return err // no agent could record them either, so a firewall reload would lose them for good
+			} else if err != nil {
 				r.Log.Warn("the host ports may not be restored after a firewall reload", "error", err)
 			}
 		}

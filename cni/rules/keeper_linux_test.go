@@ -1,12 +1,14 @@
 package rules_test
 
 import (
+	"encoding/json"
 	"os"
 	"strings"
 	"testing"
 	"time"
 
 	"github.com/stretchr/testify/require"
+	"golang.org/x/sys/unix"
 
 	"github.com/cnikit/cnikit/cni"
 	"github.com/cnikit/cnikit/cni/netif"
@@ -147,6 +149,31 @@ func TestContainersOfEarlierReleasesAreRecorded(t *testing.T) {
 		require.NoError(t, err)
 		require.Empty(t, left)
 	})
+}
+
+// No agent can record the rules on a full disk either, so a flush would lose them for good.
+func TestAddFailsWithoutRoomForTheRecord(t *testing.T) {
+	if !testenv.OwnMounts(t) {
+		return
+	}
+	for _, kind := range []string{"bridge", "ptp"} {
+		n := newNode(t, kind)
+		n.attach("first", 8080)
+		withoutPorts, before := n.attach("second"), n.content()
+
+		require.NoError(t, unix.Mount("tmpfs", n.config.Dir, "tmpfs", 0, "nr_inodes=1"))
+		withoutPorts.keys["runtimeConfig"] = json.RawMessage(`{"portMappings": [{"hostPort": 81, "containerPort": 80}]}`)
+		require.ErrorIs(t, n.call("portmap", cni.CommandAdd, withoutPorts), unix.ENOSPC)
+
+		third := &pod{space: newSpace(t), id: "third", keys: n.keys}
+		third.netns = third.Path()
+		require.ErrorIs(t, n.call(kind, cni.CommandAdd, third), unix.ENOSPC)
+		require.Equal(t, before, n.content())
+
+		require.NoError(t, unix.Mount("", n.config.Dir, "", unix.MS_REMOUNT|unix.MS_RDONLY, ""))
+		require.NoError(t, n.call(kind, cni.CommandAdd, third), "a wrong rulesDir must not stop all pods")
+		require.NoError(t, unix.Unmount(n.config.Dir, 0))
+	}
 }
 
 func TestOpenLoopbackGetsItsGuardBack(t *testing.T) {

@@ -96,7 +96,9 @@ func (a *Attachment) AddRules(ctx context.Context) error {
 		}
 	}
 
-	if err := a.recordRules(); err != nil {
+	if err := a.recordRules(); errors.Is(err, syscall.ENOSPC) {
+		return err // no agent could record them either, so a firewall reload would lose them for good
+	} else if err != nil {
 		a.Log.Warn("the rules may not be restored after a firewall reload", "error", err)
 	}
 	return nil
