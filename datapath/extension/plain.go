@@ -4,6 +4,7 @@ package extension
 // the load, and so keeps a pod from starting, even with BestEffort. This file moves such failures into Prepare.
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"fmt"
@@ -27,10 +28,7 @@ func (s *service) ask(ctx context.Context, r *Request) (Answer, error) {
 	defer cancel()
 
 	answer, err := s.server.Prepare(ctx, r)
-	if err != nil {
-		return answer, err
-	}
-	return answer, answer.checkPlain()
+	return answer, cmp.Or(err, answer.checkPlain())
 }
 
 // checkPlainLoad returns an error if a plain host is already known to be unable to load the answer.

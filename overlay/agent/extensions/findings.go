@@ -266,14 +266,12 @@ func (x *Host) programAhead(s extension.Status) reconcile.Findings {
 	}
 
 	for _, a := range s.Attachments {
-		points, _ := x.attached.Load(a.Name)
+		attached, _ := x.attached.Load(a.Name)
+		points, _ := attached.(attach.Points)
 		runsRequired := func(u extension.Use) bool { return hasHooks(u) && slices.Contains(required, u.Name) }
-		if points == nil {
-			continue
-		}
 
 		var names []string
-		for point, entrypoint := range points.(attach.Points) {
+		for point, entrypoint := range points {
 			if !x.hasEntrypoint(entrypoint) && !slices.ContainsFunc(a.Extensions, runsRequired) {
 				continue
 			}
