@@ -16,6 +16,7 @@ import (
 
 	"github.com/cnikit/cnikit/cni"
 	"github.com/cnikit/cnikit/internal/kernel/nl"
+	"github.com/cnikit/cnikit/internal/test/testenv"
 )
 
 // TestParallelAdds covers the first ADDs on a node, all of which need the bridge; a
@@ -53,7 +54,11 @@ func TestParallelAdds(t *testing.T) {
 	require.Equal(t, count-count/3, n.ipam.held())
 	links, err := n.Conn.Links()
 	require.NoError(t, err)
-	require.Len(t, links, 2+count-count/3, "lo, the bridge and a port for each")
+	var names []string
+	for _, link := range links {
+		names = append(names, link.Attrs().Name)
+	}
+	require.Len(t, testenv.WithoutFallbackTunnels(names), 2+count-count/3, "lo, the bridge and a port for each")
 }
 
 // TestFailureBesideSuccess lets one ADD remove the bridge and its addresses while another

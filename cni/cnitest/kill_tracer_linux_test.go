@@ -55,7 +55,7 @@ func shell(t *testing.T, lines ...string) (c command, dir string) {
 func everyChange(t *testing.T) (command, string, []string) {
 	c, dir := shell(t,
 		"mkdir DIR/sub; mkdir -p DIR/sub", "echo one >DIR/sub/a", "mv DIR/sub/a DIR/b", "ln DIR/b DIR/c", "ln -s b DIR/d",
-		"ip link add lan0 type veth peer name lan1", "ip link show >/dev/null", "ip link set lan0 up",
+		"ip link add lan0 index 30 type veth peer name lan1", "ip link show >/dev/null", "ip link set lan0 up",
 		"ip addr add 192.0.2.1/24 dev lan0", "ip route add 198.51.100.0/24 via 192.0.2.2",
 		"rm DIR/c DIR/d; rm -f DIR/none", "cat DIR/b >/dev/null; echo two >>DIR/b; echo three >DIR/b", "rmdir DIR/sub",
 		"nft 'add table ip left; add chain ip left forward'", "nft list ruleset >/dev/null",
@@ -73,10 +73,10 @@ mv: rename DIR/sub/a DIR/b
 ln: link DIR/b DIR/c
 ln: symlink DIR/d
 ip: new link
-ip: new link lan0
+ip: new link 30 lan0
 ip: new link
 ip: new link
-ip: new link 3 up
+ip: new link 30 up
 ip: new addr ipv4 192.0.2.1
 ip: new route ipv4 198.51.100.0 via 192.0.2.2
 rm: remove DIR/c
