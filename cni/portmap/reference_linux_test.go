@@ -52,7 +52,7 @@ func (n *node) rules(t *testing.T) int {
 	count := 0
 	if legacy, err := exec.LookPath("iptables-legacy-save"); err == nil { // if it is missing, the tests do not use it
 		require.NoError(t, n.ns.Do(func() error {
-			saved, err := exec.CommandContext(t.Context(), legacy, "-t", "nat").Output()
+			saved, err := exec.CommandContext(t.Context(), legacy).Output() // naming a table would load its module
 			count += strings.Count(string(saved), "CNI-DN-")
 			return err
 		}))
@@ -77,6 +77,7 @@ func TestChange(t *testing.T) {
 		t.Run(backend, func(t *testing.T) {
 			tools := t.TempDir()
 			if backend == "iptables-legacy" {
+				testenv.LegacyIPTables(t)
 				for _, name := range []string{"iptables", "ip6tables"} {
 					require.NoError(t, os.Symlink(testenv.Tool(t, name+"-legacy"), filepath.Join(tools, name)))
 				}

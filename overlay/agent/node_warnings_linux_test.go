@@ -15,6 +15,7 @@ import (
 	"github.com/cnikit/cnikit/cni/cnitest"
 	"github.com/cnikit/cnikit/cni/install"
 	"github.com/cnikit/cnikit/internal/codes"
+	"github.com/cnikit/cnikit/internal/test/testenv"
 	"github.com/cnikit/cnikit/overlay"
 )
 
@@ -167,6 +168,7 @@ func TestPluginsThatATemplateNeedsAreReportedWhenTheyAreNotThere(t *testing.T) {
 // With a warning, pods do not reach the other node; without a warning, they do.
 func TestAFirewallThatDropsPacketsOfPodsIsReported(t *testing.T) {
 	long(t)
+	testenv.LegacyIPTables(t)
 	a, b := newPair(t)
 	for _, h := range []*host{a, b} {
 		h.publish(t, nodeA(), nodeB())

@@ -184,6 +184,9 @@ func TestTheTunnelIsTrackedWhenTheHostNeedsIt(t *testing.T) {
 		for _, tool := range []string{"iptables-nft", "iptables-legacy"} {
 			t.Run(name+"/"+tool, func(t *testing.T) {
 				t.Parallel()
+				if tool == "iptables-legacy" {
+					testenv.LegacyIPTables(t)
+				}
 				s := newSite(t, filter.Config{})
 				s.b.ns.IP("address add 192.0.2.22/24 dev eth0")
 				s.a.ns.Run(strings.ReplaceAll(test.rules, "TOOL", tool))
@@ -262,6 +265,9 @@ func TestObstaclesNameEachPath(t *testing.T) {
 	} {
 		t.Run(rules, func(t *testing.T) {
 			t.Parallel()
+			if strings.Contains(rules, "-legacy") {
+				testenv.LegacyIPTables(t)
+			}
 			n := newSite(t, filter.Config{}).a
 			require.NoError(t, n.ns.Do(func() error {
 				return os.WriteFile("/proc/sys/net/bridge/bridge-nf-call-iptables", []byte("1"), 0)
@@ -273,6 +279,7 @@ func TestObstaclesNameEachPath(t *testing.T) {
 }
 
 func TestObstaclesHaveCodes(t *testing.T) {
+	testenv.LegacyIPTables(t)
 	t.Parallel()
 	n := newSite(t, filter.Config{Tracking: filter.TrackNever}).a
 	n.ns.Run("iptables-legacy -P FORWARD DROP; iptables -A INPUT -p udp -j DROP; " +

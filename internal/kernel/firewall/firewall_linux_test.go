@@ -36,7 +36,7 @@ func run(t *testing.T, ns *netns.NS, tool, commands string) {
 // TestDrops uses rules in the style of Docker, kube-proxy, ufw and operators, in both generations of
 // iptables.
 func TestDrops(t *testing.T) {
-	testenv.NetAdmin(t)
+	testenv.LegacyIPTables(t)
 	for rules, dropped := range map[string]bool{
 		"-P FORWARD ACCEPT": false,
 		"-P FORWARD DROP":   true,

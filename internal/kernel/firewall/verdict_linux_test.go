@@ -141,7 +141,7 @@ const proxy = `*nat
 `
 
 func TestJudgeIptables(t *testing.T) {
-	testenv.NetAdmin(t)
+	testenv.LegacyIPTables(t)
 	const open = "-A user-input -p udp --dport 4789 -j ACCEPT\n"
 	for _, test := range []struct{ rules, want string }{
 		{ufw, "in egress pods port"},

@@ -101,6 +101,20 @@ func WireGuardGo(t testing.TB) string {
 	return filepath.Join(Peers(t, "golang.zx2c4.com/wireguard"), "wireguard")
 }
 
+// LegacyIPTables declares that the test runs iptables-legacy, whose modules only real root can load.
+func LegacyIPTables(t testing.TB) {
+	t.Helper()
+	NetAdmin(t)
+	ns, err := netns.New()
+	Need(t, Namespaces, err)
+	defer func() { _ = ns.Close() }()
+
+	for _, tool := range []string{"iptables-legacy", "ip6tables-legacy"} {
+		list := exec.CommandContext(t.Context(), Tool(t, tool+"-save"), "-t", "nat")
+		Need(t, "the modules of "+tool, ns.Do(list.Run))
+	}
+}
+
 // WithoutPerfmon calls f on a thread that has only CAP_BPF and CAP_NET_ADMIN. The verifier then guards against leaks of
 // pointers and against speculative execution.
 func WithoutPerfmon(t testing.TB, f func()) {
