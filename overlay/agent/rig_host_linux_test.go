@@ -175,7 +175,8 @@ func newUnderlay(t testing.TB, mtu int) *cnitest.Underlay {
 
 // joinHost makes a node's host on a shared underlay.
 func joinHost(t testing.TB, underlay *cnitest.Underlay, node string, addrs ...string) *host {
-	cnitest.Need(t, "nft_fib") // without it, every node warns that host ports are ignored
+	// Without it, every node warns that host ports are ignored.
+	cnitest.Need(t, "nft_fib")
 	if pluginOf(t) == "bridge" { // without the module, such a node is rightly never healthy
 		testenv.BridgeNetfilter(t)
 	}
