@@ -207,6 +207,7 @@ func TestOverflow(t *testing.T) {
 		await(t, s, nl.Event{Kind: nl.NeighEvent, Link: a.Attrs().Index, Gone: true})
 	})
 	t.Run("the ordinary queue holds the burst", func(t *testing.T) {
+		testenv.RealRoot(t) // for others, net.core.rmem_max limits the queue
 		s := watch(t, c, nl.NeighEvent)
 		for i := range 500 {
 			require.NoError(t, c.SetNeighbor(neighbour(1000+i)))
