@@ -34,7 +34,7 @@ var probeFIB = sync.OnceValue(func() error {
 	if err != nil {
 		return err
 	}
-	defer n.Close()
+	defer func() { _ = n.Close() }()
 	return n.Do(nft.ProbeFIB)
 })
 
