@@ -18,9 +18,9 @@ import (
 )
 
 // TestKind follows a first-time operator on a real kind cluster, whose nodes have kubeadm and systemd, unlike those of
-// package cluster. After the tutorial come a reset and rejoin, a deleted conflist directory, a NetworkPolicy, firewalld,
-// a reboot and the uninstall. One worker uses the bridge, which needs br_netfilter; the other has ptp, systemd-resolved
-// and udev.
+// package cluster. After the tutorial come a reset and rejoin, a deleted conflist directory, a NetworkPolicy,
+// firewalld, a reboot and the uninstall. One worker uses the bridge, which needs br_netfilter; the other has ptp,
+// systemd-resolved and udev.
 //
 // It creates its own cluster, unless CNIKIT_KIND names one from the tutorial's first step. It resets and reconfigures
 // the workers of that cluster, and does not delete it. Each step after "tutorial" needs only the first two:

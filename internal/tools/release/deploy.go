@@ -81,8 +81,8 @@ func (j *job) upgrade(ctx context.Context, c cluster, helm string, image builtIm
 	return nil
 }
 
-// explainPending adds the fix to Helm's error if the release is pending, which blocks every upgrade. Only the user knows
-// whether another run is still active, so the release stays as it is.
+// explainPending adds the fix to Helm's error if the release is pending, which blocks every upgrade. Only the user
+// knows whether another run is still active, so the release stays as it is.
 func (j *job) explainPending(ctx context.Context, c cluster, helm string, failure error) error {
 	ctx, cancel := context.WithTimeout(ctx, helmPatience)
 	defer cancel()
