@@ -100,7 +100,7 @@ func (n *node) uplinks() (names []string) {
 	for _, match := range regexp.MustCompile(`"(.+?)"`).FindAllStringSubmatch(listed, -1) {
 		names = append(names, match[1])
 	}
-	return names
+	return testenv.WithoutFallbackTunnels(names)
 }
 
 func TestPodsOfAnyPluginCannotForgeTheAddressOfANode(t *testing.T) {
