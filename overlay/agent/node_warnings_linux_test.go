@@ -153,7 +153,7 @@ func TestPluginsThatATemplateNeedsAreReportedWhenTheyAreNotThere(t *testing.T) {
 	h.start(t, h.pluginFlags(t,
 		"-conflist-template", h.path("template"), "-resync", "50ms")...)
 	missing := func(names string) finding {
-		return finding{Code: codes.PluginMissing, Subject: h.conflist(), Text: []string{" plugins " + names + ", which "}}
+		return finding{Code: codes.PluginMissing, Subject: h.conflist(), Text: []string{" lacks " + names + ", which "}}
 	}
 	h.awaitOnlyFindings(t, missing("bridge, host-local"))
 
