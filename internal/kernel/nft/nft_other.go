@@ -20,6 +20,10 @@ func Flush(*netns.NS) error { return errNoTables }
 
 func HasRules(byte, string, ...string) (bool, error) { return false, errNoTables }
 
+func LacksBridgeFamily() bool { return true }
+
+func ProbeFIB() error { return errNoTables }
+
 type Conn struct{}
 
 func Open(*netns.NS, byte, string) (*Conn, error) { return nil, errNoTables }
