@@ -186,13 +186,13 @@ func (s *Socket) Ask(kind, flags uint16, body []byte, take func([]byte)) error {
 // when the system call returns.
 func (s *Socket) Send(requests []byte) error {
 	// The buffer must hold the whole datagram. In a user namespace, net.core.wmem_max limits it.
-	if size := len(requests); size > 128<<10 {
-		if unix.SetsockoptInt(s.FD, unix.SOL_SOCKET, unix.SO_SNDBUFFORCE, size) != nil {
-			_ = unix.SetsockoptInt(s.FD, unix.SOL_SOCKET, unix.SO_SNDBUF, size)
-		}
+	if len(requests) > 128<<10 && unix.SetsockoptInt(s.FD, unix.SOL_SOCKET, unix.SO_SNDBUFFORCE, len(requests)) != nil {
+		_ = unix.SetsockoptInt(s.FD, unix.SOL_SOCKET, unix.SO_SNDBUF, len(requests))
 	}
 
-	if err := s.send(requests); err != nil {
+	if err := s.send(requests); errors.Is(err, unix.EMSGSIZE) {
+		return fmt.Errorf("%w; raise the host's net.core.wmem_max to %d or more", err, len(requests))
+	} else if err != nil {
 		return err
 	}
 	return s.drain()
