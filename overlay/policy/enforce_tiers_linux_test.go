@@ -16,6 +16,7 @@ import (
 	"golang.org/x/sys/unix"
 
 	"github.com/cnikit/cnikit/internal/kernel/nft"
+	"github.com/cnikit/cnikit/internal/test/testenv"
 )
 
 // Each state is written as a difference, and is then loaded from a saved ruleset.
@@ -84,6 +85,7 @@ func TestPathsGrowWithTheRules(t *testing.T) {
 
 // The rules have many more ports than the model, so the port tree is deep.
 func TestPortTreeFindsThePort(t *testing.T) {
+	testenv.RealRoot(t) // in a user namespace, net.core.wmem_max limits the transaction
 	r := newTestNode(t, withTiers).wire(TCP, UDP)
 	var rules []ClusterRule
 	for port := uint16(200); port < 300; port++ {
@@ -98,6 +100,7 @@ func TestPortTreeFindsThePort(t *testing.T) {
 }
 
 func TestLongTierWithoutSegments(t *testing.T) {
+	testenv.RealRoot(t) // in a user namespace, net.core.wmem_max limits the transaction
 	r, c := newTestNode(t, withTiers, ownNode).wire(TCP, UDP), shop()
 	c.ClusterPolicies = withNamedPort(hundred())
 	c.ClusterPolicies[50].Egress = []ClusterRule{{Action: Deny, Peers: podsOf(app("other")), Ports: tcp(dbPort)}}
