@@ -148,7 +148,9 @@ conformance-k8s: components ## Run Kubernetes' network cases, and write their re
 # "make soak-kernels PART=bare" lists the kernels that a part fetches.
 AREAS    := cnitest cni datapath overlay agent rest
 HOST     := $(AREAS) extension
-GUESTS   := $(addprefix oldest-,$(AREAS:agent=agent-1 agent-2)) middle-datapath flowtable bare laptop arm64
+EMULATED := $(AREAS:agent=agent-1 agent-2)
+LAPTOP   := $(addprefix laptop-,$(filter-out datapath,$(EMULATED)))
+GUESTS   := $(addprefix oldest-,$(EMULATED)) middle-datapath flowtable bare $(LAPTOP) arm64
 CLUSTERS := e2e kubernetes policy outages procedures flannel generated dropin kubectl kind release
 SOAK     := $(HOST) $(GUESTS) $(CLUSTERS) history api newest fuzz peers conformance
 
@@ -161,21 +163,22 @@ BPF_PACKAGES := ./datapath/... $(addprefix ./examples/,datapath-extension order-
 BUILD_PACKAGES := ./examples/cnikit-init ./examples/bridge-vxlan/deploy/... ./internal/test/archtest ./internal/tools/...
 BUILD_TESTS    := ^TestGeneratedFilesAreCurrent$$
 
-soak-cnitest soak-oldest-cnitest: PACKAGES = ./cni/cnitest/...
-soak-cni soak-oldest-cni:         PACKAGES = $(call except,./cni/...,./cni/cnitest/...)
-soak-datapath:                    PACKAGES = $(call except,$(BPF_PACKAGES),./datapath/extension/...)
-soak-extension:                   PACKAGES = ./datapath/extension/...
-soak-%-datapath:                  PACKAGES = $(BPF_PACKAGES)
-soak-overlay soak-oldest-overlay: PACKAGES = $(call except,./overlay/...,./overlay/agent/...)
-soak-agent:                       PACKAGES = ./overlay/agent/...
-soak-oldest-agent-%:              PACKAGES = ./overlay/agent/...
-soak-rest:                        PACKAGES = $(call except,./...,./cni/... ./overlay/... $(BPF_PACKAGES) ./internal/test/history)
-soak-oldest-rest:                 PACKAGES = $(call except,./...,./cni/... ./overlay/... $(BPF_PACKAGES) $(BUILD_PACKAGES))
+soak-cnitest soak-%-cnitest: PACKAGES = ./cni/cnitest/...
+soak-cni soak-%-cni:         PACKAGES = $(call except,./cni/...,./cni/cnitest/...)
+soak-datapath:               PACKAGES = $(call except,$(BPF_PACKAGES),./datapath/extension/...)
+soak-extension:              PACKAGES = ./datapath/extension/...
+soak-%-datapath:             PACKAGES = $(BPF_PACKAGES)
+soak-overlay soak-%-overlay: PACKAGES = $(call except,./overlay/...,./overlay/agent/...)
+soak-agent:                  PACKAGES = ./overlay/agent/...
+soak-%-agent-1:              PACKAGES = ./overlay/agent/...
+soak-%-agent-2:              PACKAGES = ./overlay/agent/...
+soak-rest:                   PACKAGES = $(call except,./...,./cni/... ./overlay/... $(BPF_PACKAGES) ./internal/test/history)
+soak-%-rest:                 PACKAGES = $(call except,./...,./cni/... ./overlay/... $(BPF_PACKAGES) $(BUILD_PACKAGES))
 
 # The agent's tests take more than an hour in guests, so two parts divide them by name.
 SKIP = $(BUILD_TESTS)
-soak-oldest-agent-1: SKIP = $(BUILD_TESTS)|^Test[^A-P]
-soak-oldest-agent-2: SKIP = $(BUILD_TESTS)|^Test[A-P]
+soak-%-agent-1: SKIP = $(BUILD_TESTS)|^Test[^A-P]
+soak-%-agent-2: SKIP = $(BUILD_TESTS)|^Test[A-P]
 
 # The race detector slows the overlay's random models too much for an hour. CI runs fewer seeds of them with it.
 RACE = -race
@@ -188,7 +191,7 @@ kernels = $(strip $(or \
 	$(if $(filter oldest-datapath bare,$(1)),6.1), \
 	$(if $(filter oldest-%,$(1)),5.10), \
 	$(if $(filter arm64,$(1)),6.12-arm64), \
-	$(if $(filter middle-datapath flowtable laptop cnitest e2e newest peers conformance,$(1)),6.12), \
+	$(if $(filter middle-datapath flowtable laptop-% cnitest e2e newest peers conformance,$(1)),6.12), \
 	$(if $(filter agent,$(1)),5.10 6.12), \
 	$(if $(filter datapath extension,$(1)),6.1 6.12 6.18 newest), \
 	$(if $(filter cni overlay rest,$(1)),5.10 6.1 6.12 6.18 newest)))
@@ -197,10 +200,11 @@ soak-flowtable: PACKAGES = $(if $(RUN),,-run '^TestFlowtable') ./overlay/agent
 
 # These leave out the long tests, as "make test" does. bare is Debian 12 as it comes, without br_netfilter.
 GUEST_ENV = CI=true
-# On laptop, an ordinary user runs the tests beside the kernel's own tunnels.
+# On a laptop, an ordinary user runs the tests beside the kernel's own tunnels.
 soak-arm64: GUEST_ENV = CI=
-soak-bare soak-laptop: GUEST_ENV = CI= CNIKIT_MACHINE=$(@:soak-%=%)
-soak-bare soak-laptop: PACKAGES = $(call except,./...,$(BPF_PACKAGES) $(BUILD_PACKAGES))
+soak-bare: GUEST_ENV = CI= CNIKIT_MACHINE=bare
+soak-laptop-%: GUEST_ENV = CI= CNIKIT_MACHINE=laptop
+soak-bare: PACKAGES = $(call except,./...,$(BPF_PACKAGES) $(BUILD_PACKAGES))
 soak-arm64: PACKAGES = ./examples/bridge-vxlan/lab ./datapath ./datapath/attach ./datapath/extension \
 	$(addprefix ./cni/,bridge ptp portmap loopback internal/pair) ./ipam/plugin ./overlay/vxlan ./overlay/policy/...
 
