@@ -189,6 +189,7 @@ func (g *gate) sync(ctx context.Context, full bool) (healthy bool) {
 	}
 	fileErr := g.writeFile()
 	podsErr := g.attach(ctx)
+	g.pods.updateStandings(g.enforcer)
 	shutErr := g.failClosed(ctx)
 	guardErr := g.restrict(ctx, full)
 	saveErr := g.pods.save()
@@ -312,8 +313,6 @@ func (g *gate) attach(ctx context.Context) error {
 	for _, pod := range changed {
 		g.attachPod(pod.Attachment)
 	}
-
-	g.pods.updateStandings(g.enforcer)
 	return err
 }
 
