@@ -143,7 +143,8 @@ func (a *attachment) ensureBridge() (netif.Link, error) {
 
 	bridge, created := found, false
 	if !found.Up || found.Alias != Mark {
-		bridge, created, err = a.Node.EnsureBridge(netif.Bridge{Name: a.config.bridge(), MTU: a.config.MTU, Alias: Mark})
+		wanted := netif.Bridge{Name: a.config.bridge(), MTU: a.config.MTU, Alias: newBridgeAlias}
+		bridge, created, err = a.Node.EnsureBridge(wanted)
 		if err != nil {
 			return netif.Link{}, err
 		}
@@ -151,9 +152,6 @@ func (a *attachment) ensureBridge() (netif.Link, error) {
 	a.bridge = a.Node.On(bridge)
 
 	if created {
-		if err := a.bridge.SetAlias(newBridgeAlias); err != nil {
-			return netif.Link{}, errors.Join(err, a.bridge.Delete())
-		}
 		// A ready file means a cluster node, whose Services need bridge netfilter from the first container on.
 		if a.config.ReadyFile != "" {
 			if err := nl.EnableBridgeNetfilter(bridge.Name); err != nil {

@@ -20,6 +20,7 @@ var harmless = []string{"NewLinkAttrs", "NewIPNet", "ParseAddr", "ParseIPNet", "
 // kernelExceptions are the files that may access the kernel like internal/kernel/nl, each with
 // its reason.
 var kernelExceptions = map[string]string{
+	"cni/bridge/alias_linux_test.go": "reads aliases from the kernel's notifications, which nl.Event omits",
 	"cni/cnitest/monitor_linux.go": "an independent witness: " +
 		"it joins the kernel's notifications and sends nothing",
 	"cni/cnitest/state_linux.go":               "an independent witness: it only reads",
