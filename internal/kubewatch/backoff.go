@@ -45,7 +45,7 @@ func (r *requests) backOff(ctx context.Context) bool {
 	began, cause := time.Now(), r.health.get().Err
 	end := began.Add(r.backoff.next())
 	outage := r.outageFor(ctx, cause)
-	wasDown := func() bool { return outage != nil && outage.FailedSince(began) }
+	wasDown := func() bool { return outage != nil && outage.DownSince(began) }
 
 	r.lastDown = r.awaitServer(ctx, cause)
 	if !wasDown() {

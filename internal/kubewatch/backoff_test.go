@@ -73,6 +73,24 @@ func TestRepeatedRestartsDoNotSlowTheRecovery(t *testing.T) {
 	})
 }
 
+// Another watcher notices each restart first, and its probe is the only one that fails.
+func TestAWatcherThatJoinsAnOutageLateRecoversAsFast(t *testing.T) {
+	eachWay(t, "", func(t *testing.T, s *server) {
+		s.shared = wait.WithOutages(t.Context())
+		s.start(t)
+		outage := wait.OutageOf(s.shared, s.api.Config().Host)
+
+		for range 10 {
+			go outage.Wait(t.Context(), func(last time.Duration) time.Duration { return time.Second - last })
+			s.wait(time.Millisecond)
+
+			s.interrupt(nil, during(time.Second/2, "", &answer{Err: syscall.ECONNREFUSED}))
+			s.wait(time.Second + recovery)
+			s.requireWatching(t)
+		}
+	})
+}
+
 // A starting API server answers 429 until its watch cache is filled.
 func TestAStartingServerDoesNotCountAsLongOverloaded(t *testing.T) {
 	eachWay(t, "", func(t *testing.T, s *server) {

@@ -13,9 +13,9 @@ type Outage struct {
 	pause time.Duration // after the last probe
 	next  time.Time     // of the next probe
 
-	mu       sync.Mutex
-	over     chan struct{} // closed and replaced when a probe succeeds
-	failedAt time.Time
+	mu                  sync.Mutex
+	over                chan struct{} // closed and replaced when a probe succeeds
+	failedAt, downUntil time.Time     // the last failed probe, and the end of the pause after it
 }
 
 type outagesKey struct{}
@@ -64,10 +64,12 @@ func (o *Outage) Wait(ctx context.Context, probe Probe) time.Time {
 	}
 }
 
-// FailedSince reports whether a probe has failed at or after t.
-func (o *Outage) FailedSince(t time.Time) bool {
-	_, failedAt := o.state()
-	return !failedAt.Before(t)
+// DownSince reports whether the server was down at or after t. It counts as down from a failed probe until the next
+// one is due, because a client may join the outage between them.
+func (o *Outage) DownSince(t time.Time) bool {
+	o.mu.Lock()
+	defer o.mu.Unlock()
+	return o.downUntil.After(t)
 }
 
 func (o *Outage) state() (over chan struct{}, failedAt time.Time) {
@@ -91,7 +93,7 @@ func (o *Outage) try(ctx context.Context, probe Probe) {
 	o.mu.Lock()
 	defer o.mu.Unlock()
 	if pause > 0 {
-		o.failedAt = time.Now()
+		o.failedAt, o.downUntil = time.Now(), o.next
 		return
 	}
 
