@@ -59,6 +59,9 @@ func serveWebSocket(w http.ResponseWriter, r *http.Request) {
 	}
 	defer conn.Close()
 
+	// A real command takes time to start. client-go discards output that arrives before it has set up its streams.
+	time.Sleep(time.Second / 2)
+
 	fmt.Fprint(streams[remotecommand.StreamStdOut], r.URL.Query()["command"])
 	fmt.Fprint(streams[remotecommand.StreamStdErr], "faults: 0")
 	fmt.Fprint(streams[remotecommand.StreamErr], `{"status":"Success"}`)
