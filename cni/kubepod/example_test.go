@@ -36,6 +36,6 @@ func add(ctx context.Context, r *cni.Request[config]) (*cni.Result, error) {
 		return result, nil
 	}
 
-	r.Log.Info("the pod is selected") // change it here
+	r.Log.Info("the pod is selected") // your code goes here
 	return result, nil
 }
