@@ -1,6 +1,7 @@
 package e2e
 
 import (
+	"regexp"
 	"strings"
 	"testing"
 
@@ -35,7 +36,8 @@ func (o *operator) testLeaving(t *testing.T) {
 	require.NotContains(t, o.shell(t, "kubectl get daemonsets -o jsonpath='{..nodeSelector}'"), "paused")
 	for _, n := range o.nodes {
 		require.Equal(t, "2\n", shellOn(t, n, "ip -o link show master cni0 | wc -l"))
-		require.NotContains(t, shellOn(t, n, "ip -o link; nft list ruleset; find /etc/cni /opt/cni"), "cnikit")
+		left := shellOn(t, n, "ip -o link; nft list ruleset; find /etc/cni /opt/cni")
+		require.NotContains(t, withoutStaleProxyChains(left), "cnikit")
 	}
 
 	o.shell(t, "kubectl delete daemonsets talk listen --cascade=foreground")
@@ -43,4 +45,20 @@ func (o *operator) testLeaving(t *testing.T) {
 		shellOn(t, n, "rm /etc/cni/net.d/10-next.conflist; ip link del cni0")
 	}
 	o.requireRemoved(t)
+}
+
+// withoutStaleProxyChains removes the chains of the network test's deleted Services from nft's output. They have our
+// name in theirs, but belong to kube-proxy, which flushes them at once and deletes them only in a later sync.
+func withoutStaleProxyChains(ruleset string) string {
+	stale := regexp.MustCompile(`chain (service|endpoint|external)-\w{8}-cnikit-test-\S+ \{\s*\}`)
+	return stale.ReplaceAllString(ruleset, "")
+}
+
+func TestOnlyStaleProxyChainsAreIgnored(t *testing.T) {
+	const service = "chain service-TQX3UI34-cnikit-test-jn5lm/server-2/tcp/ {\n"
+	require.Empty(t, withoutStaleProxyChains(service+"\t}"))
+
+	for _, leftover := range []string{service + "\t\tdrop\n\t}", "chain cnikit {\n\t}", "table inet cnikit {\n}"} {
+		require.Equal(t, leftover, withoutStaleProxyChains(leftover))
+	}
 }
