@@ -34,7 +34,7 @@ func (t *Table[K, V]) recordOutcome(ctx context.Context, r *round, c Write[K, V]
 		return false
 	}
 	if err == nil {
-		w.writes++
+		w.writes.Add(1)
 	}
 
 	a := w.attempts[c.Key]

@@ -150,29 +150,6 @@ func (e *Engine) round(ctx context.Context, resync bool) {
 	e.ended = make(chan struct{})
 }
 
-// Wait blocks until the actual state matches the desired state as of the call or later: the engine runs,
-// every target has converged, and no delete is held back or under way. If ctx ends first, the error has the first
-// reason why not. Wait may be called before Run.
-func (e *Engine) Wait(ctx context.Context) error {
-	for {
-		// Take the channel before reading the status, so that we can't miss a round that ends in between.
-		e.mu.Lock()
-		ended := e.ended
-		e.mu.Unlock()
-
-		err := e.Status().reconciled()
-		if err == nil {
-			return nil
-		}
-
-		select {
-		case <-ended:
-		case <-ctx.Done():
-			return fmt.Errorf("wait until reconciled: %w: %w", context.Cause(ctx), err)
-		}
-	}
-}
-
 // runTargets applies changes in ascending phase, and then deletes in descending phase.
 func (e *Engine) runTargets(ctx context.Context, resync bool) *round {
 	r := newRound(e.opts, resync)
@@ -218,7 +195,7 @@ func (e *Engine) publishRound(r *round) {
 
 // Trigger requests a full observation of the targets soon; without arguments, of all targets.
 // Call it when the outside state may have changed; calls are cheap and coalesce. It also brings forward the retries of
-// keys after an error, to ten times BackoffMin after their last attempt.
+// keys after an error, to ten times BackoffMin after their last attempt. [Engine.Wait] waits for the observation.
 func (e *Engine) Trigger(targets ...Target) {
 	if len(targets) == 0 {
 		targets = e.targets

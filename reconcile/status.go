@@ -41,8 +41,17 @@ type TargetStatus struct {
 
 	Failing []KeyError `json:"failing,omitempty"` // sorted by key; an error without a key concerns the observation itself
 	Held    []string   `json:"held,omitempty"`    // keys whose deletion is held back, by the guard or by the order, sorted
+}
+
+// progress is a target's status, with what [Engine.Wait] needs to know besides.
+type progress struct {
+	TargetStatus
 
 	deleting bool // the current round has yet to make its deletes
+
+	// Each pair has a count now, and when the observation behind the status began.
+	triggers, triggersServed               uint64
+	dependencyWrites, dependencyWritesSeen uint64
 }
 
 // Ready returns nil if the engine runs and every target has converged, else the first reason why not. Failing and held
@@ -64,19 +73,6 @@ func (s Status) Ready(maxAge time.Duration) error {
 		}
 	}
 	return nil
-}
-
-// reconciled is like Ready, but also returns an error for deletes that are held or under way.
-func (s Status) reconciled() error {
-	for _, t := range s.Targets {
-		if len(t.Held) > 0 {
-			return fmt.Errorf("target %s: %d deletes are held back", t.Name, len(t.Held))
-		}
-		if t.deleting && s.Running {
-			return fmt.Errorf("target %s: deletes are under way", t.Name)
-		}
-	}
-	return s.Ready(0)
 }
 
 func (t TargetStatus) ready() error {
@@ -101,12 +97,12 @@ func (e *Engine) Status() Status {
 	e.mu.Unlock()
 
 	for _, t := range e.targets {
-		s.Targets = append(s.Targets, t.status())
+		s.Targets = append(s.Targets, t.progress().TargetStatus)
 	}
 	return s
 }
 
-func (t *Table[K, V]) status() TargetStatus {
+func (t *Table[K, V]) progress() progress {
 	t.mu.Lock()
 	defer t.mu.Unlock()
 
@@ -114,6 +110,7 @@ func (t *Table[K, V]) status() TargetStatus {
 	s.Name, s.Phase = t.name, t.opts.Phase
 	s.Synced, s.Desired = t.synced, len(t.desired)
 	s.Converged = s.Converged && len(t.changed) == 0
+	s.triggers, s.dependencyWrites = t.triggers, t.dependencyWrites()
 
 	s.Waiting = slices.Clone(s.Waiting)
 	s.Failing = slices.Clone(s.Failing)
@@ -126,7 +123,7 @@ func (t *Table[K, V]) publish() {
 	w := &t.work
 	s := TargetStatus{
 		Converged: w.converged, Waiting: w.waiting, Observed: len(w.seen.vals), Repaired: w.repaired,
-		LastLook: w.lastObserved, LastSuccess: w.lastSuccess, deleting: len(w.pendingDeletes) > 0,
+		LastLook: w.lastObserved, LastSuccess: w.lastSuccess,
 	}
 
 	if w.observeTries > 0 {
@@ -147,7 +144,10 @@ func (t *Table[K, V]) publish() {
 
 	t.mu.Lock()
 	defer t.mu.Unlock()
-	t.published = s
+	t.published = progress{
+		TargetStatus: s, deleting: len(w.pendingDeletes) > 0,
+		triggersServed: w.triggersServed, dependencyWritesSeen: w.dependencyWritesSeen,
+	}
 }
 
 // A Round is the result of one pass over the targets.

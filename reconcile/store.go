@@ -106,7 +106,7 @@ func (t *Table[K, V]) refresh(ctx context.Context, r *round) bool {
 
 	// Pause for as long as the observation took, so that observing never takes more than half of the time.
 	w.nextObserve = now.Add(now.Sub(started))
-	w.lastObserved = now
+	w.lastObserved, w.triggersServed = now, w.triggersTaken
 	w.needsObserve = false
 	w.observeTries = 0
 	w.observeLog = logRecord{}

@@ -25,7 +25,7 @@ type Target interface {
 	plan(ctx context.Context, o Options) TargetPlan
 	converged() bool
 	writes() uint64
-	status() TargetStatus
+	progress() progress
 }
 
 var _ Target = (*Table[string, string])(nil)
@@ -80,7 +80,8 @@ type Table[K comparable, V any] struct {
 	changed   map[K]struct{} // since the engine last took them
 	synced    bool
 	triggered bool
-	published TargetStatus
+	triggers  uint64 // calls of trigger
+	published progress
 
 	work work[K, V] // guarded by the engine's turn
 }
@@ -238,6 +239,7 @@ func (t *Table[K, V]) trigger() {
 	t.mu.Lock()
 	defer t.mu.Unlock()
 	t.triggered = true
+	t.triggers++
 	t.wake()
 }
 

@@ -6,6 +6,7 @@ import (
 	"fmt"
 	"maps"
 	"slices"
+	"sync/atomic"
 	"time"
 )
 
@@ -29,7 +30,10 @@ type work[K comparable, V any] struct {
 	postponed      map[K]bool       // keys whose deletion passed the guard and waits for deletes of higher phases
 	pendingDeletes []change[K, V]   // to delete at the end of the round
 	waiting        []string         // targets to wait for
-	writes         uint64           // applies and deletes that succeeded
+	writes         atomic.Uint64    // applies and deletes that succeeded; Wait reads it, too
+
+	triggersTaken  uint64 // the table's triggers at the start of this round
+	triggersServed uint64 // the same for the round of the last complete observation
 
 	// dependencyWritesSeen is what dependencyWrites returned when the last observation began. seen may miss the
 	// effects of later writes.
@@ -133,7 +137,7 @@ func (t *Table[K, V]) takeChanges(r *round) {
 
 	t.mu.Lock()
 	changed, triggered := t.changed, t.triggered
-	w.synced = t.synced
+	w.synced, w.triggersTaken = t.synced, t.triggers
 	t.changed, t.triggered = nil, false
 	t.published.Converged = t.published.Converged && len(changed) == 0 // until the round has applied them
 	t.mu.Unlock()
@@ -195,7 +199,7 @@ func (t *Table[K, V]) updateConverged(r *round) {
 
 func (t *Table[K, V]) converged() bool { return t.work.converged }
 
-func (t *Table[K, V]) writes() uint64 { return t.work.writes }
+func (t *Table[K, V]) writes() uint64 { return t.work.writes.Load() }
 
 // dependencyWrites counts the writes of the targets in After. Each may have outdated this target's observation.
 func (t *Table[K, V]) dependencyWrites() uint64 {
@@ -262,7 +266,7 @@ func (t *Table[K, V]) compare(all bool) (applies, deletes []change[K, V]) {
 	if all {
 		applies, deletes = t.diff(w.seen)
 		// The first batches of a table are not repairs. They do not need a record for each key.
-		repairs := t.opts.Batch == nil || w.writes > 0 || len(w.attempts) > 0
+		repairs := t.opts.Batch == nil || w.writes.Load() > 0 || len(w.attempts) > 0
 		return t.prepareChanges(applies, repairs), t.prepareChanges(deletes, repairs)
 	}
 
