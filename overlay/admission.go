@@ -57,7 +57,8 @@ func byAge(a, b *candidate) int {
 	}
 	return cmp.Or(cmp.Compare(x.Name, y.Name), slices.Compare(x.Addresses, y.Addresses),
 		slices.Compare(x.PodCIDRs, y.PodCIDRs), slices.Compare(x.Private, y.Private), cmp.Compare(x.Site, y.Site),
-		cmp.Compare(x.Tunnel, y.Tunnel), compareData(x.Data, y.Data), cmp.Compare(a.serial, b.serial))
+		cmp.Compare(x.Tunnel, y.Tunnel), cmp.Compare(x.MAC, y.MAC), compareData(x.Data, y.Data),
+		cmp.Compare(a.serial, b.serial))
 }
 
 // evaluate admits or rejects a candidate. All older ones must have been evaluated, so that every host lets the older
@@ -86,14 +87,24 @@ func (s *claims) checkIdentity(c *candidate) {
 	if c.UID == "" {
 		return
 	}
-	if other, ok := s.winner(c, func(o *candidate) bool { return o.UID == c.UID }, s.macs[c.MAC]); ok {
+	if other, ok := s.winner(c, always, s.uids[c.UID]); ok {
 		c.reject(problem(c.Name, BadUID, "UID", c.UID, "the older node %q has the same UID; recreate one of them",
 			other).with(other))
 	} else if other, ok := s.winner(c, always, s.macs[c.MAC]); ok {
-		c.reject(problem(c.Name, MACCollision, "UID", c.UID,
-			"results in the tunnel MAC address %s, which the older node %q already uses; recreate one of them",
-			c.MAC, other).with(other))
+		c.reject(c.macCollision(other))
 	}
+}
+
+// macCollision returns the problem that an older node has c's MAC address. It names the field that the address comes
+// from.
+func (c *candidate) macCollision(other string) Problem {
+	if c.node.MAC != "" {
+		return problem(c.Name, MACCollision, "MAC address", c.node.MAC,
+			"the older node %q has the same one; give each node its own", other).with(other)
+	}
+	return problem(c.Name, MACCollision, "UID", c.UID,
+		"results in the tunnel MAC address %s, which the older node %q already uses; recreate this node",
+		c.MAC, other).with(other)
 }
 
 // checkAddresses settles conflicts over c's IPs. Only a conflict over the public IP excludes the node.

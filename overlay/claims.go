@@ -7,7 +7,7 @@ import (
 )
 
 // A claimIndex lists the candidates that claim each key, the oldest first. A claim is a value that a node wants for
-// itself: its name, its MAC address, an IP or a Pod CIDR.
+// itself: its name, its UID, its MAC address, an IP or a Pod CIDR.
 type claimIndex[K comparable] map[K][]*candidate
 
 // set adds or removes a candidate.
@@ -31,7 +31,8 @@ type listID **candidate
 // and a network uses only a few lengths.
 type claims struct {
 	names   claimIndex[string]
-	macs    claimIndex[MAC]          // equal UIDs have equal MACs, too
+	uids    claimIndex[string]
+	macs    claimIndex[MAC]
 	at      claimIndex[netip.Prefix] // Pod CIDRs and addresses
 	inside  claimIndex[netip.Prefix] // the same, under each shorter prefix of a known length
 	lengths map[bool][]int           // the known prefix lengths, keyed by Is4
@@ -43,7 +44,7 @@ type claims struct {
 
 func newClaims() *claims {
 	return &claims{
-		names: claimIndex[string]{}, macs: claimIndex[MAC]{},
+		names: claimIndex[string]{}, uids: claimIndex[string]{}, macs: claimIndex[MAC]{},
 		at: claimIndex[netip.Prefix]{}, inside: claimIndex[netip.Prefix]{},
 		lengths: map[bool][]int{},
 	}
@@ -72,6 +73,7 @@ func (s *claims) addLengths(c *candidate) {
 // set adds or removes all claims of a candidate, whether they are granted or not.
 func (s *claims) set(c *candidate, present bool) {
 	s.names.set(c.parsed.Name, c, present)
+	s.uids.set(c.parsed.UID, c, present)
 	s.macs.set(c.parsed.MAC, c, present)
 	for _, p := range c.prefixes() {
 		s.at.set(p, c, present)
@@ -104,7 +106,7 @@ func (s *claims) overlapping(p netip.Prefix) [][]*candidate {
 // youngerRivals returns the candidates whose verdict may depend on c, possibly with duplicates. It skips the lists in
 // seen and adds the others: callers go oldest first, so a second visit to a list would find nothing new.
 func (s *claims) youngerRivals(c *candidate, seen map[listID]bool) (found []*candidate) {
-	lists := [][]*candidate{s.names[c.parsed.Name], s.macs[c.parsed.MAC]}
+	lists := [][]*candidate{s.names[c.parsed.Name], s.uids[c.parsed.UID], s.macs[c.parsed.MAC]}
 	for _, p := range c.prefixes() {
 		lists = append(lists, s.overlapping(p)...)
 	}

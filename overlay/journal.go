@@ -46,6 +46,7 @@ type storedNode struct {
 
 	Private []string `json:"private,omitempty"`
 	Site    string   `json:"site,omitempty"`
+	MAC     string   `json:"mac,omitempty"`
 }
 
 // encodeLine returns the journal line for this page with the given nodes.

@@ -31,12 +31,18 @@ type Node struct {
 	// Site names the nodes that reach each other at their first private addresses, on one link or through routers.
 	// Different sites may use the same private addresses, and paths between them are never direct. It is optional.
 	Site string
+
+	// MAC is the address of its tunnel device, such as "02:00:5e:10:00:01", for a network that assigns these itself.
+	// Empty means [TunnelMAC] of the UID. A node with an invalid value is omitted, because the other nodes could not
+	// reach it at the derived address; a [Tracker] uses the last valid value, if it has one.
+	MAC string
 }
 
 // Equal reports whether n and o are equal in every field. Creation times are compared as instants.
 func (n Node) Equal(o Node) bool {
 	return n.Name == o.Name && n.UID == o.UID && n.Created.Equal(o.Created) && n.Tunnel == o.Tunnel &&
-		slices.Equal(n.PodCIDRs, o.PodCIDRs) && n.sameAddresses(o) && n.Site == o.Site && maps.Equal(n.Data, o.Data)
+		slices.Equal(n.PodCIDRs, o.PodCIDRs) && n.sameAddresses(o) && n.Site == o.Site && n.MAC == o.MAC &&
+		maps.Equal(n.Data, o.Data)
 }
 
 func (n Node) sameAddresses(o Node) bool {
@@ -70,6 +76,18 @@ func TunnelMAC(uid string) MAC {
 	m := MAC(sum[:6])
 	m[0] = m[0]&^0x01 | 0x02 // unicast, locally administered
 	return m
+}
+
+// parseMAC parses a [Node].MAC that is not empty. reason is empty for a valid one.
+func parseMAC(s string) (m MAC, reason string) {
+	addr, err := net.ParseMAC(s)
+	switch {
+	case err != nil || len(addr) != len(m):
+		return MAC{}, "is not an Ethernet address; write six bytes, such as 02:00:5e:10:00:01"
+	case addr[0]&0x01 != 0 || MAC(addr) == MAC{}:
+		return MAC{}, "is not a unicast address; use the address of the node's tunnel device"
+	}
+	return MAC(addr), ""
 }
 
 // reservedRanges returns the ranges that a Pod CIDR must not overlap. They also exclude absurdly large prefixes:
@@ -130,8 +148,16 @@ func (r *parser) check(n Node, policy AddressPolicy) verdict {
 	if n.UID == "" {
 		c.reject(problem(n.Name, BadUID, "UID", "",
 			"is missing; give every node an identity that changes when it is recreated"))
-	} else {
+	}
+
+	var key, reason string
+	if n.MAC == "" {
 		c.MAC = r.mac(n.UID)
+	} else {
+		c.MAC, reason = parseMAC(n.MAC)
+	}
+	if reason != "" {
+		c.reject(problem(n.Name, BadMAC, "MAC address", n.MAC, "%s", reason))
 	}
 
 	c.Underlay, c.Alternate = policy.choose(n.Addresses)
@@ -164,7 +190,6 @@ func (r *parser) check(n Node, policy AddressPolicy) verdict {
 		c.reject(policy.noAddress(n))
 	}
 
-	var key, reason string
 	c.Tunnel, reason = parseParameters(n.Tunnel)
 	if reason != "" {
 		c.addProblems(problem(n.Name, BadTunnel, "tunnel", n.Tunnel, "%s", reason))

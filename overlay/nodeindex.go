@@ -1,6 +1,7 @@
 package overlay
 
 import (
+	"cmp"
 	"fmt"
 	"maps"
 	"net/netip"
@@ -10,8 +11,8 @@ import (
 // A nodeIndex holds the records of the nodes in use, and tracks which names need planning again.
 type nodeIndex struct {
 	records   map[string]record
-	taken     map[string]int             // by IP or Pod CIDR: how many nodes the source lists it for
-	retainers map[string]map[string]bool // by IP or Pod CIDR: the names of the records with gaps that hold it
+	taken     map[string]int             // by IP, Pod CIDR or MAC: how many nodes the source lists it for
+	retainers map[string]map[string]bool // by IP, Pod CIDR or MAC: the names of the records with gaps that hold it
 	changed   map[string]struct{}
 }
 
@@ -53,7 +54,7 @@ func (s *nodeIndex) replace(records map[string]record) {
 // countValues updates taken and retainers for a record that is added (by is 1) or removed (by is -1).
 func (s *nodeIndex) countValues(name string, r record, by int) {
 	for _, n := range r.delivered {
-		for _, value := range slices.Concat(n.Addresses, n.PodCIDRs) {
+		for _, value := range slices.Concat(n.Addresses, n.PodCIDRs, givenMAC(n)) {
 			s.taken[value] += by
 			if s.taken[value] == 0 {
 				delete(s.taken, value)
@@ -67,7 +68,7 @@ func (s *nodeIndex) countValues(name string, r record, by int) {
 	if !r.hasGaps() {
 		return
 	}
-	for _, value := range slices.Concat(r.full.Addresses, r.full.PodCIDRs) {
+	for _, value := range slices.Concat(r.full.Addresses, r.full.PodCIDRs, givenMAC(r.full)) {
 		switch retainers := s.retainers[value]; {
 		case by < 0:
 			delete(retainers, name)
@@ -81,6 +82,22 @@ func (s *nodeIndex) countValues(name string, r record, by int) {
 		}
 	}
 }
+
+// givenMAC returns a node's MAC in its canonical spelling, or nothing if it is empty or invalid.
+func givenMAC(n Node) []string {
+	if n.MAC == "" {
+		return nil
+	}
+
+	mac, reason := parseMAC(n.MAC)
+	if reason != "" {
+		return nil
+	}
+	return []string{mac.String()}
+}
+
+// hasInvalidMAC reports whether a node sets a MAC that cannot be used.
+func hasInvalidMAC(n Node) bool { return n.MAC != "" && givenMAC(n) == nil }
 
 // endMoves drops the last known IPs of nodes that have moved to the other IP family. The local node has moved if the
 // host has the IP that the source now delivers, and no longer has the old one. The peers' old IPs are useless once our
@@ -167,7 +184,7 @@ func (s *nodeIndex) takeChanged(policy AddressPolicy) map[string][]Node {
 }
 
 // nodes returns the nodes of a name for planning, and a problem for each gap that is filled from earlier data.
-// Addresses and Pod CIDRs that now belong to another node are not kept: they are reused after a node is really gone.
+// Values that now belong to another node are not kept: they are reused after a node is really gone.
 func (s *nodeIndex) nodes(name string, policy AddressPolicy) (nodes []Node, gaps []Problem) {
 	r := s.records[name]
 	if !r.hasGaps() {
@@ -218,6 +235,10 @@ func (r record) complete(n Node, policy AddressPolicy) Node {
 	lostPreferredFamily := policy.prefers(last) && !policy.prefers(next)
 	if lostAddress || lostPreferredFamily {
 		n.takeAddresses(before)
+	}
+
+	if hasInvalidMAC(n) && !hasInvalidMAC(before) {
+		n.MAC = before.MAC
 	}
 
 	n.PodCIDRs = completePodCIDRs(n.PodCIDRs, before.PodCIDRs)
@@ -284,6 +305,14 @@ func (r record) fillGaps(taken map[string]int, policy AddressPolicy) (n Node, ga
 		gaps = append(gaps, problem(n.Name, kind, "pod CIDRs", joinFew(n.PodCIDRs),
 			"some are missing or cannot be used; the last known value, %s, %s", joinFew(r.full.PodCIDRs), retained))
 		n.PodCIDRs = r.full.PodCIDRs
+	}
+
+	if n.MAC != r.full.MAC && free(nil, givenMAC(r.full)) {
+		_, reason := parseMAC(n.MAC)
+		last := cmp.Or(r.full.MAC, TunnelMAC(n.UID).String())
+		gaps = append(gaps, problem(n.Name, BadMAC, "MAC address", n.MAC,
+			"%s; the last known value, %s, %s", reason, last, retained))
+		n.MAC = r.full.MAC
 	}
 	return n, gaps
 }

@@ -12,8 +12,8 @@ import (
 //  1. The nodeIndex (nodeindex.go) stores the nodes by name, and fills values that the source has lost from the last
 //     known ones.
 //  2. The parser (node.go) checks each node by itself, and makes it a candidate.
-//  3. Admission (admission.go) settles conflicts over names, UIDs, addresses and Pod CIDRs: the older node wins, so all
-//     hosts reach the same verdicts. The claims (claims.go) are its index of who uses which value.
+//  3. Admission (admission.go) settles conflicts over names, UIDs, MACs, addresses and Pod CIDRs: the older node wins,
+//     so all hosts reach the same verdicts. The claims (claims.go) are its index of who uses which value.
 //  4. The hostSide (host.go, site.go) applies the facts of this host: its address family, its site behind NAT, its
 //     routes, and whether a peer is direct or tunneled.
 //  5. The current topology (current.go) takes the results, and yields the change for the backend.

@@ -59,7 +59,7 @@ func anyStep(r *rand.Rand, tr *Tracker) {
 	prefix := func(formats ...string) []netip.Prefix {
 		return []netip.Prefix{netip.MustParsePrefix(pick(r, formats...))}
 	}
-	switch n := anyNode(r); r.IntN(16) {
+	switch n := anyNode(r); r.IntN(18) {
 	case 0:
 		tr.Replace(anyNodes(r, 30))
 	case 1:
@@ -92,6 +92,12 @@ func anyStep(r *rand.Rand, tr *Tracker) {
 		if delivered := tr.index.records[n.Name].delivered; delivered != nil {
 			n = delivered[0]
 			n.Site = pick(r, "", "east", "west")
+		}
+		tr.Upsert(n)
+	case 13, 14: // only the MAC address changes
+		if delivered := tr.index.records[n.Name].delivered; delivered != nil {
+			n = delivered[0]
+			n.MAC = anyMAC(r)
 		}
 		tr.Upsert(n)
 	default:
@@ -187,6 +193,16 @@ func TestAChangeOfDataAloneIsAChange(t *testing.T) {
 	tr.Upsert(own)
 	own.Data["key"] = "the source reuses its map"
 	require.Equal(t, map[string]string{"key": "own"}, f.self.Data)
+}
+
+func TestAChangeOfAMACAloneIsIncremental(t *testing.T) {
+	f, changed := &follower{}, numbered(1)
+	tr := cluster(f, 3)
+	changed.MAC = "0a:77:00:00:00:01"
+	tr.Upsert(changed)
+
+	require.Equal(t, changed.MAC, f.peers[changed.Name].MAC.String())
+	require.Equal(t, 1, f.wholes)
 }
 
 func numbered(i int) Node {

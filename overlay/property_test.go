@@ -39,7 +39,13 @@ func anyNode(r *rand.Rand) Node {
 		n.Private = append(n.Private, pick(r, "", "172.16.0.%d", "172.16.0.%d", "192.0.2.%d", "10.%d.1.1", "fd00::%d"))
 	}
 	n.Site = pick(r, "", "", "east", "east", "west")
+	n.MAC = anyMAC(r)
 	return n
+}
+
+// anyMAC returns no address, an invalid one, or one that other nodes spell differently or get from [fewMACs].
+func anyMAC(r *rand.Rand) string {
+	return pick(r, "", "", "", "", "02:00:00:00:00:0%d", "02-00-00-00-00-0%d", "0a:00:00:00:00:0%d", "03:00:00:00:00:0%d")
 }
 
 // anyData returns nil, an empty map, or values of which some are invalid.
@@ -184,7 +190,7 @@ func TestPlanMACCollision(t *testing.T) {
 	require.Equal(t, "old", got.Peers[0].Name)
 	require.Equal(t, []Problem{{
 		Node: "young", Kind: MACCollision, Value: "1", Other: "old",
-		Message: `node "young": UID "1": results in the tunnel MAC address 02:01:01:01:01:01, which the older node "old" already uses; recreate one of them`,
+		Message: `node "young": UID "1": results in the tunnel MAC address 02:01:01:01:01:01, which the older node "old" already uses; recreate this node`,
 	}}, got.Problems)
 }
 

@@ -47,6 +47,10 @@ func (l Local) onLink(a netip.Addr) bool {
 }
 
 // A Topology is the network from the point of view of one node.
+//
+// It usually comes from [Plan] or a [Tracker], but you can also build one and pass it to [Backend].SetTopology. Each
+// [Peer] then needs Name, MAC, Underlay and PodCIDRs, and no two may share a value. For a node without pods, list its
+// tunnel IP as a /32 or /128.
 type Topology struct {
 	Self     *Peer     // nil: the local node is absent or unusable, see Problems
 	Peers    []Peer    // the other usable nodes, sorted by name
@@ -78,7 +82,7 @@ func (t Topology) String() string {
 //
 // Conflicts between nodes are decided in the same way on every node of the network, independently of local facts:
 // the node that was created first wins, then the node with the lower UID; nodes without a creation time come last.
-// If two nodes have the same address, name, UID or tunnel address, the loser is omitted. If Pod CIDRs overlap,
+// If two nodes have the same address, name, UID or tunnel MAC address, the loser is omitted. If Pod CIDRs overlap,
 // only the losing Pod CIDR is dropped: the families are independent, and a node with a remaining Pod CIDR is a peer.
 // An omitted node does not conflict with others.
 //
@@ -196,7 +200,7 @@ func (p Path) String() string {
 type Peer struct {
 	Name     string
 	UID      string
-	MAC      MAC            // of its tunnel interface, TunnelMAC(UID)
+	MAC      MAC            // of its tunnel device: [Node].MAC, or else TunnelMAC(UID)
 	Underlay netip.Addr     // the IP at which this host reaches it; the same family for all nodes of a topology
 	PodCIDRs []netip.Prefix // at least one, masked, IPv4 before IPv6, each in address order
 	Path     Path
@@ -252,7 +256,8 @@ const (
 	NoAddress        = "no-address"        // the node has no usable address
 	DuplicateAddress = "duplicate-address" // another node has the address
 	AddressInPods    = "address-in-pods"   // the address lies in a Pod CIDR of another node
-	MACCollision     = "mac-collision"     // the tunnel MAC addresses derived from two UIDs are equal
+	MACCollision     = "mac-collision"     // another node has the tunnel MAC address
+	BadMAC           = "bad-mac"           // the tunnel MAC address is not a unicast Ethernet address
 	NoPodCIDR        = "no-pod-cidr"       // the node has no Pod CIDR
 	BadPodCIDR       = "bad-pod-cidr"      // the Pod CIDR is not a valid prefix for pods
 	PodCIDROverlap   = "pod-cidr-overlap"  // the Pod CIDR overlaps that of another node

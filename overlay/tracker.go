@@ -29,9 +29,9 @@ type TrackerOptions struct {
 //
 // Doubtful data does not replace working state, but becomes a [Problem] of the topology:
 //
-//   - If addresses, Pod CIDRs or the UID of a node are missing or invalid, the node keeps its last valid values until
-//     it has new ones, another node has them, or the node is deleted. An address also ends when the source only has one
-//     of the other family, and this host has moved to that family, see [Local].Addresses.
+//   - If addresses, Pod CIDRs or the UID of a node are missing or invalid, or its MAC is invalid, the node keeps its
+//     last valid values until it has new ones, another node has them, or the node is deleted. An address also ends when
+//     the source only has one of the other family, and this host has moved to that family, see [Local].Addresses.
 //   - A list without the local node, which an earlier list had, may be empty or belong to another network.
 //     It takes effect when the local node is listed again. Until then Upsert and Delete still take effect.
 //   - A Pod CIDR in use stays in use when the host gets a route that overlaps it.

@@ -19,7 +19,8 @@
 //	      "podCIDRs": ["10.1.2.0/24"],
 //	      "addresses": ["203.0.113.2"],
 //	      "private": ["192.168.1.2"],
-//	      "site": "office"
+//	      "site": "office",
+//	      "mac": "02:00:5e:10:00:02"
 //	    }
 //	  ]
 //	}
@@ -30,8 +31,11 @@
 //
 // An entry of under 64 bytes can't describe a node. After 10,000 such entries, a single error counts the rest.
 //
-// The keys "created", "tunnel", "data", "private" and "site" are optional. The source never writes the file: change
-// "tunnel" after the node has got its new parameters.
+// The keys "created", "tunnel", "data", "private", "site" and "mac" are optional. The source never writes the file:
+// change "tunnel" after the node has got its new parameters.
+//
+// Set "mac" only when all nodes run a release that reads it. An earlier one reports the key and uses the address that
+// it derives from the UID, so it cannot reach that node.
 //
 // The values of "data" are strings for the backend, within the limits of [overlay.ValidData]. Any other value is
 // reported, and the node is used without it. Releases that do not read "data" report the key and use the node.

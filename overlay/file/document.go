@@ -50,6 +50,7 @@ type entry struct {
 
 	Private []string `json:"private,omitempty"`
 	Site    string   `json:"site,omitempty"`
+	MAC     string   `json:"mac,omitempty"`
 }
 
 // parse decodes a file. The error concerns the whole file; errors of single entries are returned separately,

@@ -15,7 +15,7 @@ import (
 func sample() []overlay.Node {
 	return []overlay.Node{
 		{Name: "a", UID: "ua", Created: time.Date(2025, 3, 1, 12, 0, 0, 5, time.UTC),
-			PodCIDRs: []string{"10.1.1.0/24", "fd00::/64"}, Addresses: []string{"192.0.2.1"}},
+			PodCIDRs: []string{"10.1.1.0/24", "fd00::/64"}, Addresses: []string{"192.0.2.1"}, MAC: "0a:77:00:00:00:01"},
 		{Name: "b", UID: "ub", PodCIDRs: []string{"any text"}, Data: map[string]string{"key": "<\"{é\n", "empty": ""}},
 	}
 }
@@ -119,7 +119,7 @@ func TestDocument(t *testing.T) {
 		require.Equal(t, []overlay.Node{{Name: "a", UID: "u"}}, nodes)
 		require.Len(t, bad, 1)
 		require.EqualError(t, bad[0], `node "a" (entry 1): key "adresses" is not known, nor "x", "podcidrs"; `+
-			`use name, uid, created, podCIDRs, addresses, tunnel, data, private, site; the other keys of the node are used`)
+			`use name, uid, created, podCIDRs, addresses, tunnel, data, private, site, mac; the other keys of the node are used`)
 		require.True(t, bad[0].Used)
 	})
 	t.Run("entry/a key given twice makes it unusable", func(t *testing.T) {

@@ -43,7 +43,7 @@ func (e *EntryError) Error() string {
 func (e *EntryError) Unwrap() error { return e.Err }
 
 // maxReasons suffices for an entry with one repeated key and no valid value.
-const maxReasons = 9
+const maxReasons = 10
 
 // parseEntry decodes one node, value by value, so that the error names each invalid one.
 func parseEntry(raw json.RawMessage) (overlay.Node, *EntryError) {
@@ -104,7 +104,7 @@ func unknownKeys(keys []string) string {
 		others += fmt.Sprintf(" and %d more", len(keys)-maxListed)
 	}
 	return "key " + keys[0] + " is not known" + others +
-		"; use name, uid, created, podCIDRs, addresses, tunnel, data, private, site"
+		"; use name, uid, created, podCIDRs, addresses, tunnel, data, private, site, mac"
 }
 
 // parseField sets one field of n. An error's text is meant to be appended to the key.
@@ -122,6 +122,8 @@ func parseField(n *overlay.Node, key string, raw json.RawMessage) (known bool, e
 		n.Private, err = parseTexts(raw)
 	case "site":
 		n.Site, err = parseText(raw)
+	case "mac":
+		n.MAC, err = parseText(raw)
 	case "tunnel":
 		n.Tunnel, err = parseText(raw)
 	case "created":

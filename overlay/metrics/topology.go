@@ -34,7 +34,7 @@ func NewTopology(read func() (overlay.Topology, bool)) *Topology {
 			overlay.BadName: 0, overlay.BadUID: 0, overlay.NoAddress: 0, overlay.DuplicateAddress: 0,
 			overlay.AddressInPods: 0, overlay.MACCollision: 0, overlay.NoPodCIDR: 0, overlay.BadPodCIDR: 0,
 			overlay.PodCIDROverlap: 0, overlay.PodCIDROnNode: 0, overlay.BadTunnel: 0, overlay.BadData: 0,
-			overlay.HostOverlap: 0, overlay.NotHere: 0, overlay.NoSite: 0, overlay.Stale: 0,
+			overlay.HostOverlap: 0, overlay.NotHere: 0, overlay.NoSite: 0, overlay.Stale: 0, overlay.BadMAC: 0,
 		},
 	}
 

@@ -137,8 +137,8 @@ func numbered(first, last int) (nodes []overlay.Node) {
 	return nodes
 }
 
-// completeNode returns a node with every field but Private and Site. Its lists are not sorted, because their order is
-// a preference.
+// completeNode returns a node with every field but Private, Site and MAC. Its lists are not sorted, because their order
+// is a preference.
 func completeNode() overlay.Node {
 	return overlay.Node{
 		Name: "complete", UID: "uid-complete", Created: time.Date(2025, 3, 1, 12, 0, 0, 0, time.UTC),

@@ -91,7 +91,7 @@ func sourceFaults() []sourceFault {
 				}
 			}
 		}},
-		{"drops the data", []string{"fields/arrive", "fields/change"}, "Data:map[] Private:[] Site:}, want", func(m *memory) {
+		{"drops the data", []string{"fields/arrive", "fields/change"}, "Data:map[] Private:[] Site: MAC:}", func(m *memory) {
 			m.first = func(sink overlay.Sink, list []overlay.Node) {
 				for i := range list {
 					list[i].Data = nil
