@@ -47,7 +47,7 @@ func (c *cached) run(steps ...func(*overlay.Tracker)) overlay.Topology {
 	if c.wrap != nil {
 		backend = c.wrap(backend)
 	}
-	a, err := overlay.NewAgent(broken{}, backend,
+	a, err := overlay.NewAgent(nil, backend,
 		overlay.RunOptions{Tracker: overlay.TrackerOptions{Local: onA, Policy: c.policy}, Cache: c.CacheOptions})
 	require.NoError(c.t, err)
 	ctx, cancel := context.WithCancel(c.t.Context())

@@ -25,6 +25,10 @@ type RunOptions struct {
 // Run is only the core of a node agent: it installs no CNI plugins or conflist, and no filter that protects the tunnel.
 // Most programs want [github.com/cnikit/cnikit/overlay/agent], which adds those.
 func Run(ctx context.Context, source Source, backend Backend, o RunOptions) error {
+	if source == nil {
+		return errors.New("source: is nil; pass one, or use NewAgent and feed its Tracker yourself")
+	}
+
 	a, err := NewAgent(source, backend, o)
 	if err != nil {
 		return err
@@ -38,13 +42,20 @@ type Agent struct {
 	Tracker *Tracker
 	Engine  *reconcile.Engine
 
-	source  Source
+	source  Source // nil: the caller feeds the tracker or the backend
 	backend Backend
 	cache   *CacheOptions
 }
 
 // NewAgent returns an agent that [Agent.Run] starts.
+//
+// A program with its own loop, such as a controller, passes a nil source. It then either delivers the nodes to
+// [Agent].Tracker, as a source would, or builds a [Topology] and calls the backend's SetTopology. [RunOptions].Cache
+// needs the former: it stores the tracker's nodes, and holds all deletes back until the tracker gets a current list.
 func NewAgent(source Source, backend Backend, o RunOptions) (*Agent, error) {
+	if backend == nil {
+		return nil, errors.New("backend: is nil; pass one, or use NewTracker if you only need the topology")
+	}
 	if err := o.Cache.validate(); err != nil {
 		return nil, err
 	}
@@ -82,9 +93,11 @@ func (a *Agent) Run(ctx context.Context) error {
 	defer cancel()
 
 	parts := map[string]func() error{
-		"source":  func() error { return a.source.Run(ctx, a.Tracker) },
 		"engine":  func() error { return a.Engine.Run(ctx) },
 		"backend": func() error { return a.backend.Watch(ctx, a.Engine.Trigger) },
+	}
+	if a.source != nil {
+		parts["source"] = func() error { return a.source.Run(ctx, a.Tracker) }
 	}
 	if a.cache.Path != "" {
 		c := openCache(ctx, *a.cache, a.Tracker, a.Engine)
@@ -112,8 +125,12 @@ func (a *Agent) Run(ctx context.Context) error {
 // It writes neither to the datapath nor to the cache. The agent must not be run afterwards.
 //
 // If the source fails, is down ([CacheOptions].SourceDown) or does not deliver before ctx ends, Load uses the stored
-// nodes, with a problem of kind [Stale]. Without them it fails.
+// nodes, with a problem of kind [Stale]. Without them it fails, as it does for an agent without a source.
 func (a *Agent) Load(ctx context.Context) error {
+	if a.source == nil {
+		return errors.New("load nodes: the agent has no source; feed its Tracker instead of calling Load")
+	}
+
 	t := a.Tracker
 	if a.cache.Path != "" {
 		openCache(ctx, *a.cache, t, a.Engine)
