@@ -2,83 +2,21 @@ package routed
 
 import (
 	"cmp"
-	"errors"
 	"fmt"
 	"hash/fnv"
 	"net/netip"
 	"reflect"
-	"regexp"
 	"slices"
-	"strings"
 	"sync"
 
 	"github.com/vishvananda/netlink"
 
-	"github.com/cnikit/cnikit/internal/names"
 	"github.com/cnikit/cnikit/internal/opaque"
 	"github.com/cnikit/cnikit/overlay"
 	"github.com/cnikit/cnikit/overlay/internal/batch"
 	"github.com/cnikit/cnikit/overlay/internal/hostnet"
 	"github.com/cnikit/cnikit/reconcile"
 )
-
-// Config describes a backend. Its functions must not do I/O, and may be called from any goroutine.
-type Config struct {
-	// Name is the name of the backend, and marks its device: up to 63 letters, digits, "-", "_" and ".".
-	Name string
-	// RouteProtocol is the protocol and the metric of the routes, from 5 to 255. Choose one that no other program on
-	// the node uses; see /etc/iproute2/rt_protos. Keep it when you add a tunnel, so that the old routes are replaced.
-	RouteProtocol int
-
-	// NextHop returns the gateway for a Pod CIDR of a peer. Without a device, it must be on a link of the node.
-	// With a device, it can be any address, and a MAC address other than zero makes it a permanent neighbor. A VXLAN
-	// device also learns that the MAC address is at the peer's Underlay.
-	//
-	// After an error, the Pod CIDR gets no route. The error, which should name the fix, becomes an [overlay.Problem] of
-	// the kind "no-next-hop". A gateway that is not on a link becomes one of the kind "off-link".
-	NextHop func(peer overlay.Peer, cidr netip.Prefix) (netip.Addr, overlay.MAC, error)
-
-	// Device returns a new value for this node's tunnel device, such as a [netlink.Iptun]; nil: the backend has
-	// no tunnel. The backend sets its name to Description.Device, and its MTU.
-	Device func(self overlay.Peer) netlink.Link
-	// Overhead is the number of bytes that the tunnel adds to a packet over IPv4. Over IPv6, the backend adds 20.
-	Overhead int
-	// Description needs Device, DeviceKind and Packets for a tunnel. The backend sets TunnelAddresses, and adds its own
-	// targets, problems and findings. It refuses Encrypted, because it does not drop the packets that miss the device.
-	Description overlay.Description
-}
-
-func (c Config) validate() error {
-	var errs []error
-	refuse := func(bad bool, key string, value any, reason string) {
-		if bad {
-			errs = append(errs, fmt.Errorf("%s=%#v: %s", key, value, reason))
-		}
-	}
-
-	d := c.Description
-	refuse(!regexp.MustCompile(`^[\w.-]{1,63}$`).MatchString(c.Name), "Name", c.Name,
-		`not a name; use 1 to 63 letters, digits, "-", "_" and "."`)
-	refuse(c.RouteProtocol < 5 || c.RouteProtocol > 255, "RouteProtocol", c.RouteProtocol,
-		"reserved or out of range; use 5 to 255")
-	refuse(c.NextHop == nil, "NextHop", nil, "missing; return the gateway for a Pod CIDR")
-	refuse(d.Encrypted, "Description.Encrypted", true, "packets without a route to the device would leave unencrypted; "+
-		"wrap the backend in one that drops them, and set it in the wrapper's Describe")
-
-	if c.Device == nil {
-		refuse(d.Device != "" || c.Overhead != 0, "Device", nil,
-			"missing; return the tunnel device, or omit Description.Device and Overhead")
-		return errors.Join(errs...)
-	}
-
-	refuse(c.Overhead <= 0, "Overhead", c.Overhead, "not positive; use the size of the tunnel's headers")
-	reason := names.Interface(d.Device)
-	refuse(reason != "", "Description.Device", d.Device, reason+"; name the tunnel device")
-	refuse(d.DeviceKind == "", "Description.DeviceKind", "", `missing; name it as in "ip link add type ipip"`)
-	refuse(d.Packets.Port == 0 && d.Packets.Protocol == 0, "Description.Packets", d.Packets,
-		"does not describe a tunnel; set its UDP Port or its IP Protocol")
-	return errors.Join(errs...)
-}
 
 // A route leads to a Pod CIDR.
 type route struct {
@@ -246,19 +184,6 @@ func (b *backend) SetTopology(t overlay.Topology) error {
 	return nil
 }
 
-// checkDevice checks that the link is of the declared kind. It also accepts the IPv6 variants of tunnels, such as
-// ip6gre for gre, or ip6tnl for sit.
-func (c Config) checkDevice(link netlink.Link) error {
-	if link == nil {
-		return errors.New("function Device returned nil; return the tunnel device")
-	}
-	if kind := link.Type(); kind != c.Description.DeviceKind && !strings.HasPrefix(kind, "ip6") {
-		return fmt.Errorf("Description.DeviceKind=%q: Device returned the kind %q; set it to that kind",
-			c.Description.DeviceKind, kind)
-	}
-	return nil
-}
-
 // aliasPrefix returns the start of the link alias that identifies the backend's devices.
 func (b *backend) aliasPrefix() string { return "cnikit routed " + b.Name() + " " }
 
@@ -274,58 +199,6 @@ func (b *backend) alias(link netlink.Link) string {
 		}
 	}
 	return fmt.Sprintf("%s%s %x", b.aliasPrefix(), link.Type(), digest.Sum64())
-}
-
-// desired has the entries for some peers.
-type desired struct {
-	routes    map[netip.Prefix]route
-	neighbors map[hostnet.IP]hostnet.Neighbor
-	fdb       map[hostnet.FDBKey]hostnet.FDBEntry
-	hops      map[netip.Prefix]hop
-	unusable  []overlay.Problem
-}
-
-// desiredState returns the routes, neighbors and FDB entries for the peers' Pod CIDRs. A Pod CIDR without a usable
-// next hop gets a problem instead.
-func (c Config) desiredState(self overlay.Peer, peers []overlay.Peer) desired {
-	d := desired{
-		routes: make(map[netip.Prefix]route, len(peers)), hops: make(map[netip.Prefix]hop, len(peers)),
-		neighbors: map[hostnet.IP]hostnet.Neighbor{}, fdb: map[hostnet.FDBKey]hostnet.FDBEntry{},
-	}
-
-	for _, p := range peers {
-		for _, cidr := range p.PodCIDRs {
-			src := hostnet.TunnelAddress(self, cidr.Addr())
-			if c.Device == nil {
-				src = netip.Addr{}
-			} else if !src.IsValid() {
-				continue // this node has no pods in this IP family
-			}
-
-			via, mac, err := c.NextHop(p, cidr)
-			wrongFamily := via.Is4() && cidr.Addr().Is6()
-			if err == nil && (!via.IsValid() || via.Zone() != "" || wrongFamily) {
-				err = fmt.Errorf("gateway %v: not usable; give the node an address in the family of its pods", via)
-			}
-			if err != nil {
-				d.unusable = append(d.unusable, problem(p.Name, "no-next-hop", cidr, err.Error()))
-				continue
-			}
-
-			d.routes[cidr] = route{via: via, src: src}
-			d.hops[cidr] = hop{route: d.routes[cidr], node: p.Name}
-			if mac != (overlay.MAC{}) {
-				d.neighbors[hostnet.IPOf(via)] = hostnet.Neighbor{MAC: mac}
-				d.fdb[hostnet.FDBKey{MAC: mac}] = hostnet.FDBEntry{Dst: hostnet.IPOf(p.Underlay)}
-			}
-		}
-	}
-	return d
-}
-
-func problem(node, kind string, cidr netip.Prefix, reason string) overlay.Problem {
-	message := fmt.Sprintf("node %q: pod CIDR %q: %s", node, cidr, reason)
-	return overlay.Problem{Node: node, Kind: kind, Value: cidr.String(), Message: message}
 }
 
 // problems returns the problems from Config.Description, and one for each Pod CIDR whose gateway is unusable or

@@ -1,0 +1,85 @@
+package routed
+
+import (
+	"errors"
+	"fmt"
+	"net/netip"
+	"regexp"
+	"strings"
+
+	"github.com/vishvananda/netlink"
+
+	"github.com/cnikit/cnikit/internal/names"
+	"github.com/cnikit/cnikit/overlay"
+)
+
+// Config describes a backend. Its functions must not do I/O, and may be called from any goroutine.
+type Config struct {
+	// Name is the name of the backend, and marks its device: up to 63 letters, digits, "-", "_" and ".".
+	Name string
+	// RouteProtocol is the protocol and the metric of the routes, from 5 to 255. Choose one that no other program on
+	// the node uses; see /etc/iproute2/rt_protos. Keep it when you add a tunnel, so that the old routes are replaced.
+	RouteProtocol int
+
+	// NextHop returns the gateway for a Pod CIDR of a peer. Without a device, it must be on a link of the node.
+	// With a device, it can be any address, and a MAC address other than zero makes it a permanent neighbor. A VXLAN
+	// device also learns that the MAC address is at the peer's Underlay.
+	//
+	// After an error, the Pod CIDR gets no route. The error, which should name the fix, becomes an [overlay.Problem] of
+	// the kind "no-next-hop". A gateway that is not on a link becomes one of the kind "off-link".
+	NextHop func(peer overlay.Peer, cidr netip.Prefix) (netip.Addr, overlay.MAC, error)
+
+	// Device returns a new value for this node's tunnel device, such as a [netlink.Iptun]; nil: the backend has
+	// no tunnel. The backend sets its name to Description.Device, and its MTU.
+	Device func(self overlay.Peer) netlink.Link
+	// Overhead is the number of bytes that the tunnel adds to a packet over IPv4. Over IPv6, the backend adds 20.
+	Overhead int
+	// Description needs Device, DeviceKind and Packets for a tunnel. The backend sets TunnelAddresses, and adds its own
+	// targets, problems and findings. It refuses Encrypted, because it does not drop the packets that miss the device.
+	Description overlay.Description
+}
+
+func (c Config) validate() error {
+	var errs []error
+	refuse := func(bad bool, key string, value any, reason string) {
+		if bad {
+			errs = append(errs, fmt.Errorf("%s=%#v: %s", key, value, reason))
+		}
+	}
+
+	d := c.Description
+	refuse(!regexp.MustCompile(`^[\w.-]{1,63}$`).MatchString(c.Name), "Name", c.Name,
+		`not a name; use 1 to 63 letters, digits, "-", "_" and "."`)
+	refuse(c.RouteProtocol < 5 || c.RouteProtocol > 255, "RouteProtocol", c.RouteProtocol,
+		"reserved or out of range; use 5 to 255")
+	refuse(c.NextHop == nil, "NextHop", nil, "missing; return the gateway for a Pod CIDR")
+	refuse(d.Encrypted, "Description.Encrypted", true, "packets without a route to the device would leave unencrypted; "+
+		"wrap the backend in one that drops them, and set it in the wrapper's Describe")
+
+	if c.Device == nil {
+		refuse(d.Device != "" || c.Overhead != 0, "Device", nil,
+			"missing; return the tunnel device, or omit Description.Device and Overhead")
+		return errors.Join(errs...)
+	}
+
+	refuse(c.Overhead <= 0, "Overhead", c.Overhead, "not positive; use the size of the tunnel's headers")
+	reason := names.Interface(d.Device)
+	refuse(reason != "", "Description.Device", d.Device, reason+"; name the tunnel device")
+	refuse(d.DeviceKind == "", "Description.DeviceKind", "", `missing; name it as in "ip link add type ipip"`)
+	refuse(d.Packets.Port == 0 && d.Packets.Protocol == 0, "Description.Packets", d.Packets,
+		"does not describe a tunnel; set its UDP Port or its IP Protocol")
+	return errors.Join(errs...)
+}
+
+// checkDevice checks that the link is of the declared kind. It also accepts the IPv6 variants of tunnels, such as
+// ip6gre for gre, or ip6tnl for sit.
+func (c Config) checkDevice(link netlink.Link) error {
+	if link == nil {
+		return errors.New("function Device returned nil; return the tunnel device")
+	}
+	if kind := link.Type(); kind != c.Description.DeviceKind && !strings.HasPrefix(kind, "ip6") {
+		return fmt.Errorf("Description.DeviceKind=%q: Device returned the kind %q; set it to that kind",
+			c.Description.DeviceKind, kind)
+	}
+	return nil
+}
