@@ -57,7 +57,7 @@ func New(c Config) (*Backend, error) {
 	b.devices = reconcile.NewTable("vxlan device", deviceStore(b.kernel), reconcile.TableOptions[string, device]{
 		Equal: equal[device],
 	})
-	b.sysctlStore = &hostnet.Sysctls{Connect: b.kernel.sysctlConn}
+	b.sysctlStore = &hostnet.Sysctls{Connect: b.kernel.sysctlConn, IsForeign: b.kernel.isForeign}
 	b.sysctls = reconcile.NewTable("vxlan sysctls", b.sysctlStore, reconcile.TableOptions[string, string]{
 		Equal: equal[string],
 	})
@@ -67,9 +67,9 @@ func New(c Config) (*Backend, error) {
 
 	device := []reconcile.Target{b.devices}
 	entries := b.kernel.entries()
-	b.addresses = reconcile.NewTable("vxlan addresses", entries.Addresses(),
+	b.addresses = reconcile.NewTable("vxlan addresses", hostnet.KeepMasks(entries.Addresses(), b.adoptedAddresses),
 		reconcile.TableOptions[netip.Prefix, hostnet.Address]{
-			Phase: 1, After: device, Equal: equal[hostnet.Address],
+			Phase: 1, After: device, Equal: hostnet.Address.Equal,
 		})
 
 	// A peer's entries are written bottom-up: a neighbor must not refer to a MAC address
@@ -90,6 +90,15 @@ func New(c Config) (*Backend, error) {
 		Phase: 4, After: device, Equal: route.equal, DeleteFloor: -1,
 	})
 	return b, nil
+}
+
+// adoptedAddresses returns the tunnel addresses of a node whose device may come from another program.
+func (b *Backend) adoptedAddresses() map[netip.Prefix]hostnet.Address {
+	self := b.pods.Self()
+	if self.MAC == overlay.TunnelMAC(self.UID) {
+		return nil
+	}
+	return hostnet.WantedAddresses(self)
 }
 
 func equal[V comparable](desired, observed V) bool { return desired == observed }
@@ -230,7 +239,8 @@ func checkSelf(self overlay.Peer) error {
 	}
 	if !hostnet.Unicast(self.MAC) {
 		return &FieldError{
-			Key: "mac", Value: self.MAC, Reason: "not a unicast address", Fix: "derive it with overlay.TunnelMAC",
+			Key: "mac", Value: self.MAC, Reason: "not a unicast address",
+			Fix: "use that of the node's device, or derive one with overlay.TunnelMAC",
 		}
 	}
 	return checkTunnel(self.Tunnel)

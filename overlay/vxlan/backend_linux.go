@@ -224,7 +224,7 @@ func (k *kernel) checkCollisions(conn netConn) error {
 		switch {
 		case ours:
 		case l.Attrs().Name == c.Device:
-			errs = append(errs, nameTaken(l))
+			errs = append(errs, k.nameTaken(l))
 		case samePort && v.VxlanId == c.VNI:
 			errs = append(errs, vniTaken(v))
 		case listens && (v.FlowBased || v.GBP):
@@ -240,10 +240,6 @@ func (k *kernel) checkCollisions(conn netConn) error {
 		errs = append(errs, portTaken(c.Port, "a program on this node"))
 	}
 	return errors.Join(errs...)
-}
-
-func nameTaken(by netlink.Link) error {
-	return obstacleError(hostnet.NameTaken(by.Attrs().Name, by.Type()))
 }
 
 func vniTaken(by *netlink.Vxlan) error {

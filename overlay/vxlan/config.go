@@ -31,7 +31,7 @@ func overheadOver(underlay netip.Addr) int {
 type Config struct {
 	VNI    int    // VXLAN network identifier, also for peers that do not advertise one; default 5000
 	Port   int    // UDP port of the tunnel, also for peers that do not advertise one; default 4789
-	Device string // name of the device; default "cnikit." and the VNI
+	Device string // name of the device, which may exist already; default "cnikit." and the VNI
 
 	// MTU is the MTU of the device in bytes. By default it follows the paths to the
 	// peers: the least MTU of a route and of its links, less [Backend.Overhead]. A value that

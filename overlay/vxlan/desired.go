@@ -161,13 +161,14 @@ func (d *desired) check(self, p overlay.Peer) error {
 	case p.Underlay == self.Underlay:
 		return fmt.Errorf("underlay address %v: this node already uses it; give each node its own", p.Underlay)
 	case !hostnet.Unicast(p.MAC):
-		return fmt.Errorf("tunnel MAC address %v: not a unicast address; derive it with overlay.TunnelMAC", p.MAC)
+		return fmt.Errorf("tunnel MAC address %v: not a unicast address; "+
+			"use that of the node's device, or derive one with overlay.TunnelMAC", p.MAC)
 	case p.MAC == self.MAC:
-		return fmt.Errorf("tunnel MAC address %v: this node already uses it; the nodes must have different UIDs", p.MAC)
+		return fmt.Errorf("tunnel MAC address %v: this node already uses it; give each node its own", p.MAC)
 	}
 
 	if other, taken := d.fdb[fdbKey{MAC: p.MAC}]; taken && other.Dst.Addr() != p.Underlay {
-		return fmt.Errorf("tunnel MAC address %v: the peer at %v already uses it; the nodes must have different UIDs",
+		return fmt.Errorf("tunnel MAC address %v: the peer at %v already uses it; give each node its own",
 			p.MAC, other.Dst)
 	}
 

@@ -74,7 +74,7 @@ func TestDesireIsolatesBadPeers(t *testing.T) {
 		"port too large": {func(p *overlay.Peer) { p.Tunnel.Port = 1 << 16 }, "tunnel=port=65536: out of range"},
 		"no MAC":         {func(p *overlay.Peer) { p.MAC = overlay.MAC{} }, "not a unicast address"},
 		"group MAC":      {func(p *overlay.Peer) { p.MAC[0] |= 1 }, "not a unicast address"},
-		"our MAC":        {func(p *overlay.Peer) { p.MAC = overlay.MAC{2, 0, 0, 0, 0, 1} }, "different UIDs"},
+		"our MAC":        {func(p *overlay.Peer) { p.MAC = overlay.MAC{2, 0, 0, 0, 0, 1} }, "give each node its own"},
 		"another's MAC":  {func(p *overlay.Peer) { p.MAC = overlay.MAC{2, 0, 0, 0, 0, 2} }, "the peer at 192.0.2.2"},
 		"our pod CIDR": {
 			func(p *overlay.Peer) { p.PodCIDRs = cidrs("10.244.1.0/24") }, "pod CIDR 10.244.1.0/24: another node",

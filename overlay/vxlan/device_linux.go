@@ -69,14 +69,8 @@ func (s devices) Observe(context.Context) (map[string]device, error) {
 // observeDevice converts a link to the form of the wanted device, so that the two can be compared. It reads further
 // settings from the kernel, and may update the chosen MTU; see [kernel.desiredMTU].
 func (s devices) observeDevice(conn netConn, v *netlink.Vxlan, u hostnet.Uplink) (device, error) {
-	d := device{
-		VNI: v.VxlanId, Port: v.Port, Local: inet.Addr(v.SrcAddr), MAC: macOf(v.HardwareAddr), MTU: v.MTU,
-		Learning: v.Learning,
-		Down:     v.Flags&net.FlagUp == 0,
-		NoARP:    v.RawFlags&unix.IFF_NOARP != 0,
-		Unmarked: v.Alias != s.kernel.config.alias(),
-		Odd:      foreignSettings(v),
-	}
+	d := deviceOf(v)
+	d.Unmarked = v.Alias != s.kernel.config.alias()
 
 	if u.Index == 0 { // no link has the node's address now: the present device may still work
 		d.MTU = s.kernel.config.MTU
@@ -109,6 +103,17 @@ func (s devices) observeDevice(conn netConn, v *netlink.Vxlan, u hostnet.Uplink)
 	}
 	d.LinkLocal = err == nil && mode != addrGenModeNone
 	return d, nil
+}
+
+// deviceOf returns the settings that a link itself reports.
+func deviceOf(v *netlink.Vxlan) device {
+	return device{
+		VNI: v.VxlanId, Port: v.Port, Local: inet.Addr(v.SrcAddr), MAC: macOf(v.HardwareAddr), MTU: v.MTU,
+		Learning: v.Learning,
+		Down:     v.Flags&net.FlagUp == 0,
+		NoARP:    v.RawFlags&unix.IFF_NOARP != 0,
+		Odd:      foreignSettings(v),
+	}
 }
 
 // foreignSettings returns the names of settings that the backend never uses and that change
@@ -160,7 +165,7 @@ func (s devices) ensure(conn netConn, name string, want device) error {
 	if err != nil {
 		return err
 	}
-	if have != nil && !want.changeable(*have) {
+	if have != nil && len(want.fixedDifferences(*have)) > 0 {
 		if err := s.remove(conn, name); err != nil {
 			return err
 		}
@@ -242,7 +247,7 @@ func (s devices) removeCollidingLink(conn netConn, name string, want device, cau
 			return conn.DelLink(l)
 		}
 		if sameName {
-			return nameTaken(l)
+			return s.kernel.nameTaken(l)
 		}
 		return vniTaken(v)
 	}

@@ -108,20 +108,6 @@ func (k *kernel) close() error {
 	return nil
 }
 
-// ours returns the link as a VXLAN device, or nil for another kind, and reports whether the backend owns it: it has
-// the backend's alias, or it was just created and has no alias yet.
-func (k *kernel) ours(l netlink.Link) (*netlink.Vxlan, bool) {
-	v, ok := l.(*netlink.Vxlan)
-	if !ok {
-		return nil, false
-	}
-
-	mac := k.pods.Self().MAC
-	ownMAC := macOf(v.HardwareAddr) == mac && mac != overlay.MAC{}
-	fresh := v.Alias == "" && (v.Name == k.config.Device || v.Name == tunnelOf(v).Device()) && ownMAC
-	return v, v.Alias == k.config.alias() || fresh
-}
-
 // device returns the index and the MTU of the backend's device, 0 when it is absent.
 func (k *kernel) device(conn netConn) (index, mtu int, err error) {
 	l, err := conn.Link(k.config.Device)

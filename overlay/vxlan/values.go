@@ -28,9 +28,25 @@ type device struct {
 	Odd       string // other settings that should not exist
 }
 
-// changeable reports whether the kernel can change o to d without a new device.
-func (d device) changeable(o device) bool {
-	return d.VNI == o.VNI && d.Port == o.Port && d.Odd == o.Odd && d.Local.BitLen() == o.Local.BitLen()
+// fixedDifferences names the settings of o that differ from d, and that only a new device can change.
+func (d device) fixedDifferences(o device) (names []string) {
+	if o.VNI != d.VNI {
+		names = append(names, fmt.Sprintf("vni %d instead of %d", o.VNI, d.VNI))
+	}
+	if o.Port != d.Port {
+		names = append(names, fmt.Sprintf("port %d instead of %d", o.Port, d.Port))
+	}
+
+	// A device without a local address runs over IPv4.
+	if o.Local.Is6() != d.Local.Is6() {
+		family := map[bool]string{true: "IPv6", false: "IPv4"}[o.Local.Is6()]
+		names = append(names, fmt.Sprintf("an %s underlay instead of the local address %v", family, d.Local))
+	}
+
+	if o.Odd != d.Odd {
+		names = append(names, o.Odd)
+	}
+	return names
 }
 
 func (d device) String() string {

@@ -1,6 +1,7 @@
 package hostnet
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"fmt"
@@ -144,6 +145,7 @@ func (c *Conn) Addresses(link netlink.Link) (map[netip.Prefix]Address, error) {
 func (c *Conn) WriteAddress(link netlink.Link, w reconcile.Write[netip.Prefix, Address]) (err error) {
 	addr := &netlink.Addr{IPNet: inet.IPNet(w.Key)}
 	if w.Observed != nil { // also for a change: the kernel cannot clear the flags of an address
+		addr.IPNet = inet.IPNet(cmp.Or(w.Observed.Masked, w.Key))
 		err = c.DelAddr(link, addr)
 	}
 	if err != nil || w.Op == reconcile.Remove {

@@ -5,6 +5,7 @@ import (
 	"errors"
 	"fmt"
 	"maps"
+	"path"
 	"slices"
 	"strings"
 	"sync"
@@ -62,6 +63,8 @@ type SysctlConn interface {
 // Sysctls is the [reconcile.Store] for [WantedSysctls]. It reads only the settings that are wanted.
 type Sysctls struct {
 	Connect func() (SysctlConn, error)
+	// IsForeign reports whether another program's link has the name of a device. It may be nil.
+	IsForeign func(link string) bool
 
 	mu   sync.Mutex
 	keys []string
@@ -113,9 +116,14 @@ func readSysctl(conn SysctlConn, key string) (string, error) {
 	return rpLoose, err
 }
 
-// Apply implements [reconcile.Store]. It ignores the settings of a missing device: an event announces the device, and
-// the next observation sets them.
+// Apply implements [reconcile.Store]. It ignores the settings of a missing or foreign device: an event announces our
+// device, and the next observation sets them.
 func (s *Sysctls) Apply(_ context.Context, key, want string, _ *string) error {
+	setting, ofLink := strings.CutPrefix(key, linkSysctls)
+	if ofLink && s.IsForeign != nil && s.IsForeign(path.Dir(setting)) {
+		return nil
+	}
+
 	conn, err := s.Connect()
 	if err != nil {
 		return err
@@ -129,7 +137,7 @@ func (s *Sysctls) Apply(_ context.Context, key, want string, _ *string) error {
 	}
 
 	_, err = conn.SetSysctl(key, want)
-	if errors.Is(err, nl.ErrNotFound) && strings.HasPrefix(key, linkSysctls) {
+	if errors.Is(err, nl.ErrNotFound) && ofLink {
 		return nil
 	}
 	return err
