@@ -53,7 +53,7 @@ type backend struct {
 	mu       sync.Mutex
 	self     overlay.Peer // this node, as last seen in a topology
 	hops     map[netip.Prefix]hop
-	unusable []overlay.Problem           // the errors of NextHop
+	unusable []overlay.Problem           // the errors of NextHop, and the faults of a topology that was built by hand
 	offLink  map[netip.Prefix]netip.Addr // the gateways that the kernel has refused
 }
 
@@ -87,8 +87,12 @@ func New(c Config) (overlay.Backend, error) {
 // refers to a missing one. Dynamic entries are left alone, because the device may resolve more addresses by itself.
 func (b *backend) addEntries(device []reconcile.Target) {
 	name, entries := b.config.Name, b.entries()
-	b.addresses = batch.Table(name+" addresses", entries.Addresses(),
-		reconcile.TableOptions[netip.Prefix, hostnet.Address]{Phase: 1, After: device})
+	addresses := entries.Addresses()
+	if b.config.Adopt != nil {
+		addresses = hostnet.KeepMasks(addresses, b.tunnelAddresses)
+	}
+	b.addresses = batch.Table(name+" addresses", addresses,
+		reconcile.TableOptions[netip.Prefix, hostnet.Address]{Phase: 1, After: device, Equal: hostnet.Address.Equal})
 
 	fdb := entries.FDB().
 		Without(func(k hostnet.FDBKey, e hostnet.FDBEntry) bool { return e.Dynamic || !hostnet.Unicast(k.MAC) })
@@ -115,6 +119,10 @@ func (b *backend) localNode() overlay.Peer {
 	return b.self
 }
 
+func (b *backend) tunnelAddresses() map[netip.Prefix]hostnet.Address {
+	return hostnet.WantedAddresses(b.localNode())
+}
+
 func (b *backend) Overhead() int {
 	if b.config.Overhead > 0 && b.localNode().Underlay.Is6() {
 		return b.config.Overhead + 20 // an IPv6 header is that much longer
@@ -135,6 +143,9 @@ func (b *backend) Describe() overlay.Description {
 	d.Local = append(d.Local, b.addresses)
 	d.TunnelAddresses = true
 	d.Findings = b.findings
+	if b.config.MTU != 0 && d.MTU == nil {
+		d.MTU = b.podMTU
+	}
 	return d
 }
 
@@ -150,8 +161,14 @@ func (b *backend) SetTopology(t overlay.Topology) error {
 	b.mu.Lock()
 	defer b.mu.Unlock()
 
+	if t.Self != nil {
+		if err := checkSelf(*t.Self); err != nil {
+			return fmt.Errorf("set topology of backend %s: local node %q: %w", b.Name(), t.Self.Name, err)
+		}
+	}
+
 	self := *cmp.Or(t.Self, &b.self)
-	if len(self.PodCIDRs) == 0 {
+	if len(self.PodCIDRs) == 0 { // no topology has had the local node yet
 		return nil
 	}
 
@@ -201,8 +218,8 @@ func (b *backend) alias(link netlink.Link) string {
 	return fmt.Sprintf("%s%s %x", b.aliasPrefix(), link.Type(), digest.Sum64())
 }
 
-// problems returns the problems from Config.Description, and one for each Pod CIDR whose gateway is unusable or
-// off-link. It also forgets off-link gateways that are no longer wanted.
+// problems returns the problems from Config.Description, and one for each peer or Pod CIDR that is unusable or whose
+// gateway is off-link. It also forgets off-link gateways that are no longer wanted.
 func (b *backend) problems() (all []overlay.Problem) {
 	if others := b.config.Description.Problems; others != nil {
 		all = slices.Clone(others())

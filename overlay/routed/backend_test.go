@@ -58,6 +58,10 @@ func TestNewNamesTheBadField(t *testing.T) {
 		`Description.Device=""`:     func(c *routed.Config) { c.Device = device },
 		`Description.DeviceKind=""`: func(c *routed.Config) { c.Device, c.Description.Device = device, "ipip0" },
 		"Description.Packets=":      func(c *routed.Config) { c.Device, c.Description.Packets.VNI = device, 7 },
+		"MTU=1279":                  func(c *routed.Config) { c.Device, c.MTU = device, 1279 },
+		"MTU=65516":                 func(c *routed.Config) { c.Device, c.Overhead, c.MTU = device, 20, 65516 },
+		"Overhead, MTU":             func(c *routed.Config) { c.MTU = 1400 },
+		"MTU and Adopt":             func(c *routed.Config) { c.Adopt = func(netlink.Link) bool { return true } },
 		"Encrypted=true":            func(c *routed.Config) { c.Description.Encrypted = true },
 	} {
 		c := direct()
@@ -82,6 +86,49 @@ func TestADeviceOfAnotherKindIsRefused(t *testing.T) {
 		} else {
 			assert.ErrorContains(t, err, want)
 		}
+	}
+}
+
+func TestALocalNodeWithoutAUsablePrefixIsRefused(t *testing.T) {
+	for want, prefixes := range map[string][]netip.Prefix{
+		"PodCIDRs: missing":                             nil,
+		"pod CIDR 172.31.0.1/16: not a network address": {netip.MustParsePrefix("172.31.0.1/16")},
+		"invalid Prefix: not a network address":         {{}},
+	} {
+		withDevice, err := newVXLAN(7)
+		require.NoError(t, err)
+		withoutDevice, err := routed.New(direct())
+		require.NoError(t, err)
+
+		for _, b := range []overlay.Backend{withDevice, withoutDevice} {
+			bad := topology()
+			bad.Self.PodCIDRs = prefixes
+			err := b.SetTopology(bad)
+			assert.ErrorContains(t, err, want)
+			assert.ErrorContains(t, err, "/32 or /128")
+			assert.NoError(t, b.SetTopology(overlay.Topology{}), "a missing local node is no error")
+		}
+	}
+}
+
+func TestFaultsOfAHandBuiltTopologyAreProblems(t *testing.T) {
+	good := topology(member(2), member(3))
+	unmasked := []netip.Prefix{netip.MustParsePrefix("172.31.0.3/16")}
+	for want, spoil := range map[string]func(*overlay.Peer){
+		"no-pod-cidr node3 ":                                func(p *overlay.Peer) { p.PodCIDRs = nil },
+		"bad-pod-cidr node3 172.31.0.3/16":                  func(p *overlay.Peer) { p.PodCIDRs = unmasked },
+		"pod-cidr-overlap node3 10.1.2.0/24":                func(p *overlay.Peer) { p.PodCIDRs = good.Peers[0].PodCIDRs },
+		"pod-cidr-overlap node3 10.1.1.0/24":                func(p *overlay.Peer) { p.PodCIDRs = good.Self.PodCIDRs },
+		"mac-collision node3 " + good.Self.MAC.String():     func(p *overlay.Peer) { p.MAC = good.Self.MAC },
+		"mac-collision node3 " + good.Peers[0].MAC.String(): func(p *overlay.Peer) { p.MAC = good.Peers[0].MAC },
+	} {
+		b, err := newVXLAN(7)
+		require.NoError(t, err)
+		bad := topology(member(2), member(3))
+		spoil(&bad.Peers[1])
+
+		require.NoError(t, b.SetTopology(bad))
+		assert.Equal(t, []string{want}, problems(b))
 	}
 }
 

@@ -3,6 +3,7 @@ package routed
 import (
 	"errors"
 	"fmt"
+	"math"
 	"net/netip"
 	"regexp"
 	"strings"
@@ -11,6 +12,7 @@ import (
 
 	"github.com/cnikit/cnikit/internal/names"
 	"github.com/cnikit/cnikit/overlay"
+	"github.com/cnikit/cnikit/overlay/internal/hostnet"
 )
 
 // Config describes a backend. Its functions must not do I/O, and may be called from any goroutine.
@@ -32,6 +34,16 @@ type Config struct {
 	// Device returns a new value for this node's tunnel device, such as a [netlink.Iptun]; nil: the backend has
 	// no tunnel. The backend sets its name to Description.Device, and its MTU.
 	Device func(self overlay.Peer) netlink.Link
+	// Adopt reports whether an existing link is your tunnel device, such as the one that your last release created. It is
+	// asked about a link that has the device's name and no alias; nil: the backend refuses such a link.
+	//
+	// The backend marks the link and keeps it, with its index, its traffic and its routes in other tables. It sets only
+	// the MAC address and the MTU, so the link must have the other settings that Device returns: they apply after the
+	// next reboot. See the package comment for the link's addresses and entries.
+	Adopt func(netlink.Link) bool
+	// MTU is the MTU of the device and the largest MTU of pods, in bytes. By default it follows the link with the node's
+	// address, less the overhead. A value that is too large for that link is refused.
+	MTU int
 	// Overhead is the number of bytes that the tunnel adds to a packet over IPv4. Over IPv6, the backend adds 20.
 	Overhead int
 	// Description needs Device, DeviceKind and Packets for a tunnel. The backend sets TunnelAddresses, and adds its own
@@ -57,12 +69,17 @@ func (c Config) validate() error {
 		"wrap the backend in one that drops them, and set it in the wrapper's Describe")
 
 	if c.Device == nil {
-		refuse(d.Device != "" || c.Overhead != 0, "Device", nil,
-			"missing; return the tunnel device, or omit Description.Device and Overhead")
+		refuse(d.Device != "" || c.Overhead != 0 || c.MTU != 0 || c.Adopt != nil, "Device", nil,
+			"missing; return the tunnel device, or omit Description.Device, Overhead, MTU and Adopt")
 		return errors.Join(errs...)
 	}
 
 	refuse(c.Overhead <= 0, "Overhead", c.Overhead, "not positive; use the size of the tunnel's headers")
+	maxMTU := hostnet.InnerMTU(math.MaxUint16, c.Overhead)
+	refuse(c.MTU != 0 && (c.MTU < hostnet.MinIPv6MTU || c.MTU > maxMTU), "MTU", c.MTU,
+		fmt.Sprintf("not an MTU that IPv6 and the tunnel can use; use %d to %d, or 0 to follow the underlay",
+			hostnet.MinIPv6MTU, maxMTU))
+
 	reason := names.Interface(d.Device)
 	refuse(reason != "", "Description.Device", d.Device, reason+"; name the tunnel device")
 	refuse(d.DeviceKind == "", "Description.DeviceKind", "", `missing; name it as in "ip link add type ipip"`)

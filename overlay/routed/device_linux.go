@@ -7,7 +7,6 @@ import (
 	"fmt"
 	"hash/crc32"
 	"net"
-	"net/netip"
 	"strings"
 
 	"github.com/vishvananda/netlink"
@@ -48,47 +47,6 @@ func (b *backend) findDevice() (*hostnet.Conn, int, error) {
 	return conn, index, nil
 }
 
-func (b *backend) findUnderlay(conn *hostnet.Conn) (hostnet.Uplink, error) {
-	u, err := hostnet.FindUnderlay(conn, b.localNode().Underlay, int(b.kernel.device.Load()))
-	b.kernel.underlay.Store(int64(u.Index))
-	return u, err
-}
-
-// underlayFindings returns the reasons why a converged device loses packets. It ignores errors, because the device's
-// target reports them.
-func (b *backend) underlayFindings() reconcile.Findings {
-	own := b.localNode().Underlay
-	if !own.IsValid() {
-		return nil
-	}
-
-	conn, err := b.connect()
-	if err != nil {
-		return nil
-	}
-	u, err := b.findUnderlay(conn)
-	if err != nil {
-		return nil
-	}
-	return hostnet.UnderlayFindings(own, u)
-}
-
-// mtu returns the MTU that the device must have, or 0 while no link has the node's address.
-func (b *backend) mtu(conn *hostnet.Conn) (int, error) {
-	u, err := b.findUnderlay(conn)
-	if err != nil || u.Index == 0 {
-		return 0, err
-	}
-
-	self := b.localNode()
-	u, err = hostnet.LikelyUplink(conn, u, self.Underlay)
-	mtu := hostnet.InnerMTU(u.UsableMTU, b.Overhead())
-	if hostnet.TunnelAddress(self, netip.IPv6Unspecified()).IsValid() {
-		mtu = max(mtu, hostnet.MinIPv6MTU)
-	}
-	return mtu, err
-}
-
 // deviceStore has the backend's devices by name. A value is the alias, followed by any flaws.
 func (b *backend) deviceStore() batch.Store[string, string] {
 	return batch.Store[string, string]{Read: b.observeDevices, Write: batch.Each(b.connect, b.writeDevice)}
@@ -102,7 +60,8 @@ func (b *backend) observeDevices(context.Context) (map[string]string, error) {
 		return nil, err
 	}
 	mtu, err := b.mtu(conn)
-	if err != nil {
+	tooLarge := errors.As(err, new(reconcile.Finding)) // applyDevice reports it
+	if err != nil && !tooLarge {
 		return nil, err
 	}
 
@@ -112,6 +71,7 @@ func (b *backend) observeDevices(context.Context) (map[string]string, error) {
 		if has := l.Attrs(); b.owns(l) {
 			s := hostnet.With(has.Alias, has.Flags&net.FlagUp == 0, "down")
 			s = hostnet.With(s, mtu != 0 && has.MTU != mtu, fmt.Sprint("mtu ", has.MTU))
+			s = hostnet.With(s, tooLarge, "mtu beyond the underlay")
 			seen[has.Name] = hostnet.With(s, b.missingMAC(l) != nil, "mac "+has.HardwareAddr.String())
 		}
 	}
@@ -160,13 +120,18 @@ func (b *backend) applyDevice(conn *hostnet.Conn, name string) error {
 		return hostnet.NoUnderlay(self.Underlay).Finding()
 	}
 
-	link, err := conn.Link(name)
-	if err == nil && !b.owns(link) {
-		return hostnet.NameTaken(name, link.Type()).Finding()
-	}
-
 	want := b.config.Device(self)
 	alias := b.alias(want)
+	link, err := conn.Link(name)
+	if err == nil && !b.owns(link) {
+		if err := b.config.checkAdoption(link, want); err != nil {
+			return err
+		}
+		if err := conn.SetAlias(link, alias); err != nil {
+			return err
+		}
+	}
+
 	outdated := func(has *netlink.LinkAttrs) bool { return has.Name != name || has.Alias != alias }
 	if err := b.removeLinks(conn, outdated); err != nil {
 		return err

@@ -9,13 +9,29 @@
 //     a route in one step.
 //   - The node forwards packets in the families of its Pod CIDRs. Cleanup leaves that on, because other programs may
 //     depend on it.
-//   - The device, if there is one, has the backend's name in its alias, the underlay's MTU less the overhead, and
-//     a loose reverse path filter. It holds the network address of each Pod CIDR of the node, which is the source of
-//     the routes. The backend owns its addresses and its permanent neighbors.
+//   - The device, if there is one, has the backend's name in its alias, a loose reverse path filter, and
+//     [Config].MTU or else the underlay's MTU less the overhead. It holds the network address of each Pod CIDR of the
+//     node; the first of each family is the source of the routes. The backend owns its addresses, its permanent
+//     neighbors and, on VXLAN, its permanent forwarding entries for unicast addresses.
 //
 // Watch reports changes by other programs at once, and the engine restores a deleted device with all its entries.
 // The backend works in the network namespace of the thread that first runs it, and is an [io.Closer]. It is also an
 // [overlay.ComparingBackend], so stored nodes don't overwrite newer state while their source is down.
+//
+// # A topology without pods
+//
+// You can build an [overlay.Topology] yourself, and pass it to the backend's SetTopology. List a node's tunnel IP among
+// its PodCIDRs as a /32 or /128: the local node's device then gets that address, and a peer gets a route to it.
+// SetTopology fails if the local node has no prefix, or one with host bits. A peer with such a fault, or with another
+// node's prefix or MAC address, is omitted, and the description's Problems name it.
+//
+// # Taking over a device
+//
+// With [Config].Adopt, the backend keeps a device that another program has created, and then treats it as its own.
+// So it removes the addresses, permanent neighbors and forwarding entries that the topology doesn't call for. IPv6
+// link-local addresses, dynamic entries and the forwarding entries for flooding stay. So does a tunnel IP with a subnet
+// mask, which counts as present, because replacing it would lose packets. If that address disappears, as in a reboot,
+// it returns as a /32 or /128. [Port an existing network] has the whole procedure.
 //
 // # Limits
 //
@@ -28,4 +44,6 @@
 //   - With a device, all peers are reached through it, whatever their [overlay.Path]. The MTU doesn't follow narrower
 //     paths to single peers.
 //   - Each change of a node calls [Config].NextHop for all peers. Only the difference is written to the kernel.
+//
+// [Port an existing network]: https://github.com/cnikit/cnikit/blob/main/docs/sdk/port-a-network.md
 package routed

@@ -60,7 +60,7 @@ func (b *backend) observeRoutes(context.Context) (map[netip.Prefix]route, error)
 
 		odd := r.Type != unix.RTN_UNICAST || r.Encapsulated || r.Tuned || r.MTU != 0
 		wrongLink := b.config.Device != nil && r.Link != device
-		have := route{via: r.Gateway, src: r.Src, odd: odd || wrongLink}
+		have := route{via: hostnet.NextHop(r), src: r.Src, odd: odd || wrongLink}
 		if first, twice := seen[r.Dst]; twice && first != have { // a dump may repeat an identical route
 			have.odd = true
 		}
@@ -91,7 +91,9 @@ func (b *backend) writeRoutes(_ context.Context, writes []reconcile.Write[netip.
 	for i, w := range writes {
 		r := b.anyRoute(w.Key)
 		r.Gateway, r.Src = w.Desired.via, w.Desired.src
-		r.Link, r.OnLink = device, device != 0
+		if device != 0 {
+			r = hostnet.ThroughTunnel(r, device)
+		}
 
 		// Try to add first, because a replace could overwrite a foreign route.
 		refused := hostnet.SendRoutes(conn, nl.Add, []nl.Route{r})[0]
@@ -154,7 +156,7 @@ func (b *backend) noteOffLink(r nl.Route, err error) error {
 	defer b.mu.Unlock()
 
 	delete(b.offLink, r.Dst)
-	if !r.OnLink && (errors.Is(err, unix.ENETUNREACH) || errors.Is(err, unix.EHOSTUNREACH)) {
+	if r.Link == 0 && (errors.Is(err, unix.ENETUNREACH) || errors.Is(err, unix.EHOSTUNREACH)) {
 		b.offLink[r.Dst] = r.Gateway
 		return fmt.Errorf("the gateway is not on a link of this node: %w", err)
 	}

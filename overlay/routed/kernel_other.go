@@ -22,6 +22,7 @@ func (*backend) Cleanup(context.Context) error                          { return
 func (*backend) Close() error                                           { return nil }
 func (*backend) sysctlConn() (hostnet.SysctlConn, error)                { return nil, errUnsupported }
 func (*backend) underlayFindings() reconcile.Findings                   { return nil }
+func (*backend) podMTU() int                                            { return 0 }
 func (*backend) entries() hostnet.Entries                               { return hostnet.Entries{} }
 
 func (*backend) deviceStore() batch.Store[string, string] {

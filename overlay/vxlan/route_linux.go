@@ -117,7 +117,7 @@ func keyOf(r *nl.Route) routeKey { return newRouteKey(r.Dst, r.Metric, r.TOS) }
 // describeRoute converts a kernel route to the form of a wanted route.
 func describeRoute(r *nl.Route, on links) route {
 	have := route{
-		Via: ipOf(r.Gateway), Src: ipOf(r.Src), Direct: r.Link == on.parent && on.parent != 0,
+		Via: ipOf(hostnet.NextHop(r)), Src: ipOf(r.Src), Direct: r.Link == on.parent && on.parent != 0,
 		MTU: int32(r.MTU), DeviceMTU: int32(on.mtu),
 	}
 
@@ -127,7 +127,7 @@ func describeRoute(r *nl.Route, on links) route {
 		}
 	}
 	odd(r.Link != on.tunnel && r.Link != on.parent, onAnotherLink)
-	odd(r.Link == on.tunnel && !r.OnLink, notOnLink)
+	odd(r.Link == on.tunnel && !r.OnLink && !r.Dst.IsSingleIP(), notOnLink)
 	odd(r.Type != unix.RTN_UNICAST, notUnicast)
 	odd(len(r.Paths) > 0, multipath)
 	odd(r.Encapsulated, encapsulated)
@@ -217,7 +217,7 @@ func (s *routes) send(conn netConn, on links, op nl.Op, writes []*routeWrite) {
 		r.MTU = int(w.Desired.mtuOn(int32(on.mtu), s.kernel.routeMTU(r.Dst, on.mtu)))
 		r.Link = on.parent
 		if !w.Desired.Direct {
-			r.Link, r.OnLink = on.tunnel, true
+			r = hostnet.ThroughTunnel(r, on.tunnel)
 		}
 		s.buffer = append(s.buffer, r)
 	}
@@ -237,7 +237,9 @@ func (s *routes) remove(writes []routeWrite) error {
 	all := make([]nl.Route, len(writes))
 	for i, w := range writes {
 		all[i] = s.anyRoute(w.Key)
-		all[i].Gateway = w.Observed.Via.Addr()
+		if !all[i].Dst.IsSingleIP() { // the route to a tunnel IP has no gateway
+			all[i].Gateway = w.Observed.Via.Addr()
+		}
 	}
 
 	for i, err := range conn.WriteRoutes(nl.Delete, all) {

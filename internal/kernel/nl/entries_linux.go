@@ -24,6 +24,7 @@ type Route struct {
 	MTU                   int // locked, because IPv6 ignores any other MTU when it forwards
 	OnLink                bool
 	Blackhole             bool // only written; a dump has Type
+	LinkScope             bool // only written; IPv4 resolves gateways only through such routes
 
 	// These fields are only read.
 	Encapsulated bool
@@ -130,6 +131,9 @@ func (r *Route) encode(b []byte, op Op) []byte {
 	scope, kind := byte(unix.RT_SCOPE_UNIVERSE), byte(unix.RTN_UNICAST)
 	if r.Blackhole {
 		kind = unix.RTN_BLACKHOLE
+	}
+	if r.LinkScope {
+		scope = unix.RT_SCOPE_LINK
 	}
 	if op == Delete {
 		scope, kind = unix.RT_SCOPE_NOWHERE, unix.RTN_UNSPEC

@@ -16,6 +16,28 @@ type RouteConn interface {
 	DemoteBroadcast(netip.Addr) error
 }
 
+// ThroughTunnel returns r as a route through a tunnel device.
+//
+// A route to a tunnel IP itself loses its gateway. The kernel accepts a gateway only if it reaches it without another
+// one, so other programs could no longer add their routes via that IP.
+func ThroughTunnel(r nl.Route, device int) nl.Route {
+	r.Link = device
+	if r.Dst == HostPrefix(r.Gateway) {
+		r.Gateway, r.LinkScope = netip.Addr{}, true
+	} else {
+		r.OnLink = true
+	}
+	return r
+}
+
+// NextHop returns a route's gateway, which for a host route without one is its destination; see [ThroughTunnel].
+func NextHop(r *nl.Route) netip.Addr {
+	if !r.Gateway.IsValid() && r.Dst.IsSingleIP() {
+		return r.Dst.Addr()
+	}
+	return r.Gateway
+}
+
 // SendRoutes adds or replaces routes to pods, and returns one result for each.
 func SendRoutes(conn RouteConn, op nl.Op, routes []nl.Route) []error {
 	errs := conn.WriteRoutes(op, routes)

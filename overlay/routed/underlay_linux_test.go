@@ -1,0 +1,51 @@
+package routed_test
+
+import (
+	"testing"
+
+	"github.com/stretchr/testify/assert"
+	"github.com/stretchr/testify/require"
+
+	"github.com/cnikit/cnikit/overlay"
+	"github.com/cnikit/cnikit/overlay/routed"
+)
+
+func TestAConfiguredMTU(t *testing.T) {
+	h, b := newHost(t), vxlanWith(t, func(c *routed.Config) { c.MTU = 1400 })
+	d, _ := overlay.Describe(b)
+	require.Zero(t, d.MTU(), "before the first topology")
+
+	engine, _ := h.run(b, member(2))
+	h.converge(engine)
+	assert.Contains(t, h.ip("link show mynet0"), "mtu 1400")
+	assert.Equal(t, 1400, d.MTU())
+	assert.Empty(t, d.Findings())
+
+	h.ip("link set mynet0 mtu 1300")
+	h.shows("link show mynet0", "mtu 1400")
+
+	h.ip("link set eth0 mtu 1449")
+	found := h.refusal(engine)
+	assert.Equal(t, "mtu-too-large", found.Code)
+	assert.Contains(t, found.Fix, "at most 1399")
+	assert.Contains(t, h.ip("link show mynet0"), "mtu 1400", "a working device stays")
+	assert.Zero(t, d.MTU())
+
+	h.ip("link set eth0 mtu 1450")
+	h.converge(engine)
+}
+
+func TestAnMTUThatIsTooLargeForTheUplinkIsAFinding(t *testing.T) {
+	h, b := newHost(t), vxlanWith(t, func(c *routed.Config) { c.MTU = 2000 })
+	h.ip("addr del 192.0.2.1/24 dev eth0")
+	h.ip("addr add 192.0.2.1/32 dev lo")
+	h.ip("link set lo up")
+	engine, _ := h.run(b, member(2))
+	h.converge(engine)
+
+	d, _ := overlay.Describe(b)
+	found := d.Findings()
+	require.Len(t, found, 1)
+	assert.Equal(t, "mtu-too-large", found[0].Code)
+	assert.Contains(t, found[0].Fix, "at most 1450")
+}
