@@ -1,7 +1,7 @@
-// Package vxlan writes an [overlay.Topology] to the Linux kernel as a VXLAN network:
-// one device per node, and for each Pod CIDR of each peer one route, one neighbor and
-// (per peer) one forwarding entry. All entries are permanent; the device does not
-// learn.
+// Package vxlan is a VXLAN reconciler. It keeps the Linux kernel in step with an
+// [overlay.Topology]: one device per node, and for each Pod CIDR of each peer one route,
+// one neighbor and (per peer) one forwarding entry. All entries are permanent; the device
+// does not learn.
 //
 // Start with [New]. A [Backend] does not run by itself: it provides targets for a
 // [reconcile.Engine], which repairs every difference in place, and [Backend.Watch]
@@ -13,14 +13,15 @@
 //	// run source.Run(ctx, tracker), backend.Watch(ctx, engine.Trigger), engine.Run(ctx)
 //
 // [overlay.Run] does that wiring for you. Wrap the backend with [github.com/cnikit/cnikit/overlay/filter] to add
-// masquerading and protect the tunnel. The [design] has an overview and the limits.
+// masquerading and protect the tunnel. The [design] has an overview and the limits. To replace your own VXLAN code,
+// see the example of a controller, and [Port an existing network].
 //
 // # State in the kernel
 //
 // The tunnel address of a node in a Pod CIDR is the network address of that CIDR
 // (10.1.2.0 in 10.1.2.0/24), which IPAM does not assign as long as its subnet is that
-// CIDR. The tunnel MAC address is derived from the node's UID. Every node can therefore
-// compute all addresses of a peer.
+// CIDR. The tunnel MAC address is derived from the node's UID, unless [overlay.Node].MAC
+// sets one. Every node can therefore compute all addresses of a peer.
 //
 //   - device: a VXLAN device with the node's tunnel MAC address on the link that has
 //     the node's own underlay address, without learning and without an IPv6 link-local
@@ -89,7 +90,23 @@
 // error of a key names a foreign link or route that conflicts with it, and
 // [Backend.Describe] lists other causes of lost packets. [Backend.Cleanup] removes
 // the marked state. Two backends in one namespace need different devices, VNIs and
-// route protocols.
+// route protocols, and an engine each, because their targets have the same names.
+//
+// # Taking over a device
+//
+// A VXLAN device without an alias becomes the backend's if it has the configured name and
+// the node's MAC address. If that address is [overlay.TunnelMAC] of the node's UID, the
+// backend made the device, and may recreate it. Any other is taken only if it can be kept:
+// it must have the configured VNI and port, the node's underlay family, and none of the
+// settings group, external, gbp, proxy, rsc, l2miss, l3miss, ttl, tos, limit, master and,
+// over IPv6, udp6zerocsumrx. Otherwise the device's target fails, and names the setting.
+//
+// The backend changes the local address, the underlay link, learning and the MTU in place.
+// Settings that it doesn't know, such as df, last until the device is next created. On a
+// node with its own MAC address, a tunnel address with a subnet mask counts as present and
+// stays, because replacing it would lose packets. All other addresses, neighbors and
+// forwarding entries are replaced by those above.
 //
 // [design]: https://github.com/cnikit/cnikit/blob/main/docs/design/vxlan.md
+// [Port an existing network]: https://github.com/cnikit/cnikit/blob/main/docs/sdk/port-a-network.md
 package vxlan

@@ -292,6 +292,17 @@ func allReach(nodes ...*node) {
 // echo runs a UDP echo between two pods in both families. The returned function ends it, and fails the test if a
 // datagram was lost.
 func echo(from, to *node) (lossless func()) {
+	from.T.Helper()
+	var pods []netip.Addr
+	for family, cidr := range to.peer.PodCIDRs {
+		reach(from, to, family)
+		pods = append(pods, cidr.Addr().Next().Next())
+	}
+	return echoAt(from, from.pod, to.pod, pods)
+}
+
+// echoAt is like echo between a client on a node and the addresses of any server.
+func echoAt(from *node, client, server *rig.Host, addrs []netip.Addr) (lossless func()) {
 	t := from.T
 	t.Helper()
 	ctx, cancel := context.WithCancel(t.Context())
@@ -301,9 +312,8 @@ func echo(from, to *node) (lossless func()) {
 	if os.Getenv("CNIKIT_GUEST") != "" { // the echo would take most of an emulated CPU
 		interval *= 25
 	}
-	for family, cidr := range to.peer.PodCIDRs {
-		reach(from, to, family)
-		flow, err := cnitest.OpenUDP(ctx, from.pod.Namespace, to.pod.Namespace, cidr.Addr().Next().Next(), interval)
+	for _, addr := range addrs {
+		flow, err := cnitest.OpenUDP(ctx, client.Namespace, server.Namespace, addr, interval)
 		require.NoError(t, err)
 		flows = append(flows, flow)
 		running.Go(func() { flow.Run(ctx) })
@@ -313,8 +323,8 @@ func echo(from, to *node) (lossless func()) {
 		t.Helper()
 		cancel()
 		running.Wait()
-		for _, flow := range flows {
-			require.Zero(t, flow.Report().Lost(), "%s to %s: %v", from.peer.Name, to.peer.Name, flow.Report())
+		for i, flow := range flows {
+			require.Zero(t, flow.Report().Lost(), "%s to %v: %v", from.peer.Name, addrs[i], flow.Report())
 		}
 	}
 }

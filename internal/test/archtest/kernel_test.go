@@ -32,6 +32,9 @@ var kernelExceptions = map[string]string{
 	"examples/bandwidth/shaper/tc_linux.go":    "shows the way from netif to netlink",
 	"overlay/overlaytest/router_linux_test.go": "a backend as its author would write it",
 	"overlay/vxlan/cost_linux_test.go":         "the bare library is the peer of the benchmarks",
+
+	"overlay/vxlan/example_handover_linux_test.go": "code for users to copy",
+	"overlay/vxlan/example_routed_linux_test.go":   "a table as its author would write it",
 }
 
 func TestOnlyNLTalksToTheKernelsNetworkConfiguration(t *testing.T) {
