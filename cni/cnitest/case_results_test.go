@@ -78,6 +78,7 @@ func TestResultFaults(t *testing.T) {
 func TestNewerKeys(t *testing.T) {
 	d, err := parseDocument([]byte(`{"interfaces":[{"name":"eth0","mtu":1500}],"routes":[{"dst":"0.0.0.0/0","table":1}]}`))
 	require.NoError(t, err)
-	require.Equal(t, []string{"interfaces[0].mtu=1500"}, newerKeys(d, "1.0.0"))
+	require.Equal(t, []string{"interfaces[0].mtu=1500"}, newerKeys(d, "0.4.0"))
+	require.Empty(t, newerKeys(d, "1.0.0"))
 	require.Empty(t, newerKeys(d, "1.1.0"))
 }

@@ -11,6 +11,17 @@ import (
 	"github.com/cnikit/cnikit/cni/portmap"
 )
 
+// Device plugins report these fields in version 1.0.0 too, and their readers get the result of the last plugin.
+func TestKeepsInterfaceFields(t *testing.T) {
+	result, err := cnitest.Invoke(t, portmap.Plugin().Handler(), cni.Invocation{Config: []byte(`{
+		"cniVersion": "1.0.0",
+		"prevResult": {"interfaces": [{"name": "net1", "mtu": 9000, "pciID": "0000:03:02.0", "socketPath": "/run/vhost"}]}
+	}`)})
+	require.NoError(t, err)
+	require.Equal(t, []cni.Interface{{Name: "net1", MTU: 9000, PCIID: "0000:03:02.0", SocketPath: "/run/vhost"}},
+		result.Interfaces)
+}
+
 func TestInvalidValues(t *testing.T) {
 	for members, want := range map[string]string{
 		`"backend": "ipvs"`:                       `backend="ipvs": is not supported`,
