@@ -226,6 +226,63 @@ esac
 	}
 }
 
+// defaultDelegate is a plugin that runs the delegate "inner" although its configuration names none, as flannel runs
+// bridge. It fails if the condition REFUSE holds, and runs FALLBACK if CNI_PATH doesn't have the delegate.
+const defaultDelegate = `#!/bin/sh
+fail() { echo '{"cniVersion": "1.1.0", "code": 100, "msg": "'"$1"'"}'; exit 1; }
+[ "$CNI_COMMAND" != VERSION ] || exec echo '{"cniVersion": "1.1.0", "supportedVersions": ["1.1.0"]}'
+if REFUSE; then fail "a variable is missing"; fi
+for dir in $(echo "$CNI_PATH" | tr : ' '); do
+	[ ! -x "$dir/inner" ] || exec "$dir/inner"
+done
+FALLBACK
+`
+
+// TestDefaultDelegateNeedsPath checks that only a plugin that takes a delegate from CNI_PATH may require it.
+func TestDefaultDelegateNeedsPath(t *testing.T) {
+	testenv.NetAdmin(t)
+	const (
+		answer    = `[ "$CNI_COMMAND" != ADD ] || echo '{"cniVersion": "1.1.0"}'`
+		missing   = `fail "inner is missing"`
+		needsArgs = `[ -n "$CNI_CONTAINERID" ] && [ -z "$CNI_ARGS" ]`
+	)
+	add, del, status := "protocol/optional-variables", "del/optional-variables", "status/environment"
+	all := []string{add, del, status}
+
+	for name, c := range map[string]struct {
+		profile               cnitest.Profile
+		refuse, fallback      string
+		kept, skipped, broken []string
+	}{
+		"a meta plugin":       {profile: cnitest.ProfileMeta, refuse: "false", fallback: missing, skipped: all},
+		"an interface plugin": {profile: cnitest.ProfileInterface, refuse: "false", fallback: missing, skipped: all},
+		"one that also requires CNI_ARGS": {
+			profile: cnitest.ProfileMeta, refuse: needsArgs, fallback: missing,
+			broken: []string{add, del}, skipped: []string{status},
+		},
+		"a built-in delegate": {profile: cnitest.ProfileMeta, refuse: "false", fallback: answer, kept: all},
+		"a built-in delegate, and CNI_PATH is required": {
+			profile: cnitest.ProfileMeta, refuse: `[ -z "$CNI_PATH" ]`, fallback: answer, broken: all,
+		},
+	} {
+		t.Run(name, func(t *testing.T) {
+			dir := t.TempDir()
+			outer := strings.NewReplacer("REFUSE", c.refuse, "FALLBACK", c.fallback).Replace(defaultDelegate)
+			require.NoError(t, os.WriteFile(filepath.Join(dir, "outer"), []byte(outer), 0o755))
+			require.NoError(t, os.WriteFile(filepath.Join(dir, "inner"), []byte("#!/bin/sh\n"+answer+"\n"), 0o755))
+
+			r, err := cnitest.Examine(t.Context(), cnitest.Target{
+				Config: []byte(`{"type": "outer"}`), Path: []string{dir}, Profile: c.profile,
+				Args: cni.Args{{Key: "IgnoreUnknown", Value: "1"}},
+			}, cnitest.Options{Run: "^(" + strings.Join(all, "|") + ")$", Seed: 1, Timeout: time.Minute})
+			require.NoError(t, err)
+			assert.ElementsMatch(t, c.kept, verdicts(r, cnitest.Kept), "%v", r.Outcomes)
+			assert.ElementsMatch(t, c.skipped, verdicts(r, cnitest.Skipped), "%v", r.Outcomes)
+			assert.ElementsMatch(t, c.broken, verdicts(r, cnitest.Broken), "%v", r.Outcomes)
+		})
+	}
+}
+
 // anyVersion converts an answer to ADD to the requested version.
 func anyVersion(inv cni.Invocation, out []byte, err error) ([]byte, error) {
 	if inv.Command != cni.CommandAdd || err != nil {
