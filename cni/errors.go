@@ -51,6 +51,16 @@ func (e *Error) Error() string {
 // if there is one.
 func (e *Error) Unwrap() error { return e.err }
 
+// As lets [errors.As] find a [*types.Error] with the same code, message and details. skel and programs that were
+// written for libcni look for that type.
+func (e *Error) As(target any) bool {
+	theirs, ok := target.(**types.Error)
+	if ok {
+		*theirs = types.NewError(uint(e.Code), e.Msg, e.Details)
+	}
+	return ok
+}
+
 // errorDocument is the JSON form of an [Error], as the specification defines it.
 type errorDocument struct {
 	CNIVersion string `json:"cniVersion"`

@@ -43,6 +43,29 @@ func TestErrorDocument(t *testing.T) {
 	assert.NoError(t, errors.Unwrap(&e))
 }
 
+func TestErrorAsTypesError(t *testing.T) {
+	ours := &Error{CNIVersion: "1.1.0", Code: CodeLimitedConnectivity, Msg: "m", Details: "d"}
+	for name, c := range map[string]struct {
+		err  error
+		want *types.Error
+	}{
+		"itself":  {ours, types.NewError(51, "m", "d")},
+		"wrapped": {fmt.Errorf("x: %w", ours), types.NewError(51, "m", "d")},
+		"joined":  {errors.Join(errors.New("x"), ours), types.NewError(51, "m", "d")},
+		"around one with another code": {
+			Errorf(CodeNotAvailable, "x: %w", types.NewError(11, "m", "")), types.NewError(50, "x: m", ""),
+		},
+	} {
+		var theirs *types.Error
+		require.ErrorAs(t, c.err, &theirs, name)
+		assert.Equal(t, c.want, theirs, name)
+	}
+
+	var file *fs.PathError
+	assert.NotErrorAs(t, ours, &file)
+	assert.ErrorAs(t, Errorf(CodeIO, "%w", &fs.PathError{Err: fs.ErrNotExist}), &file)
+}
+
 // patient is an error like the errors of package net, but not a timeout.
 type patient struct{}
 

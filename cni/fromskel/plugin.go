@@ -270,6 +270,10 @@ func newest(supported []string) string {
 // convertError keeps the code, message and details of a callback's error. A nil *types.Error in
 // an error interface counts as nil, as in skel: callbacks often return such a pointer.
 func convertError(err error) error {
+	if _, ours := err.(*cni.Error); ours { //nolint:errorlint // a wrapped one has a message of its own
+		return err // errors.As would match it too, and its details would end up in its message
+	}
+
 	var theirs *types.Error
 	if !errors.As(err, &theirs) {
 		return err

@@ -227,6 +227,7 @@ func TestResultAmongText(t *testing.T) {
 
 func TestErrorsKeepTheirText(t *testing.T) {
 	var none *types.Error
+	ours := &cni.Error{Code: 7, Msg: "m", Details: "d"}
 	for _, tt := range []struct {
 		name string
 		err  error
@@ -235,6 +236,11 @@ func TestErrorsKeepTheirText(t *testing.T) {
 		{"an error", types.NewError(7, "m", "d"), &cni.Error{CNIVersion: "1.1.0", Code: 7, Msg: "m", Details: "d"}},
 		{"a wrapped one", fmt.Errorf("w: %w", types.NewError(11, "m", "d")), &cni.Error{
 			CNIVersion: "1.1.0", Code: 11, Msg: "w: m; d",
+		}},
+		{"a cni.Error", ours, &cni.Error{CNIVersion: "1.1.0", Code: 7, Msg: "m", Details: "d"}},
+		{"a wrapped cni.Error", fmt.Errorf("w: %w", ours), &cni.Error{CNIVersion: "1.1.0", Code: 7, Msg: "w: m; d"}},
+		{"a cni.Error around one", cni.Errorf(7, "w: %w", types.NewError(11, "m", "d")), &cni.Error{
+			CNIVersion: "1.1.0", Code: 7, Msg: "w: m; d",
 		}},
 		{"nil handler", none, nil},
 	} {
