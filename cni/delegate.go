@@ -13,7 +13,7 @@ import (
 // Delegate is another plugin that serves part of a request, usually address management
 // (specification, section 4). It is an executable or a [Builtin]; [Plugin].Delegates
 // finds it at each call. It gets the environment and the configuration of the request,
-// except for the changes in [DelegateOptions].
+// except for the changes in [DelegateOptions] and [Delegate.Del].
 //
 // If a delegate rejects the cniVersion of its configuration, it is asked which versions
 // it supports. From then on it gets the closest older one, with its prevResult
@@ -35,6 +35,8 @@ type Delegate struct {
 	executor Executor
 	undo     func(what string, fn func(context.Context) error)
 	err      error // the first invalid option
+
+	netnsForDel func() (string, error)
 
 	added      *Result // the result of Add, if the delegate has its own attachment
 	negotiated bool
@@ -82,7 +84,10 @@ func (d *Delegate) add(ctx context.Context) (*Result, error) {
 	return result, nil
 }
 
-// Del runs DEL.
+// Del runs DEL. The delegate gets no CNI_NETNS if the path leads to the plugin's own namespace, where it would remove
+// the host's interface of that name (but see [Plugin].AllowHostNetNS), or to a file that is not a network namespace,
+// which it would fail to open. A path that does not exist is passed on, as is /dev/null, because some plugins find
+// their device or record by it. The same holds for the DEL that undoes an ADD.
 func (d *Delegate) Del(ctx context.Context) error { return d.do(ctx, CommandDel) }
 
 // Check runs CHECK.
@@ -149,10 +154,8 @@ func (d *Delegate) validate() error {
 }
 
 func (d *Delegate) execute(ctx context.Context, c delegateCall) ([]byte, error) {
-	inv := d.inv
-	inv.Command = c.command
-	var err error
-	if inv.Config, err = d.request(c); err != nil {
+	inv, err := d.invocation(c)
+	if err != nil {
 		return nil, fmt.Errorf("plugin %q %s: %w", d.plugin, c.command, err)
 	}
 
@@ -161,6 +164,20 @@ func (d *Delegate) execute(ctx context.Context, c delegateCall) ([]byte, error) 
 		return nil, fmt.Errorf("plugin %q %s: %w", d.plugin, c.command, err)
 	}
 	return out, nil
+}
+
+// invocation returns the environment and the configuration that the delegate gets for a call.
+func (d *Delegate) invocation(c delegateCall) (inv Invocation, err error) {
+	inv = d.inv
+	inv.Command = c.command
+	if c.command == CommandDel {
+		if inv.NetNS, err = d.netnsForDel(); err != nil {
+			return inv, err
+		}
+	}
+
+	inv.Config, err = d.request(c)
+	return inv, err
 }
 
 // negotiate looks for another version after a delegate refused a command, and reports

@@ -7,6 +7,7 @@ import (
 	"slices"
 	"strings"
 
+	"github.com/cnikit/cnikit/internal/callbacks"
 	"github.com/cnikit/cnikit/internal/names"
 	"github.com/cnikit/cnikit/internal/ordered"
 )
@@ -47,7 +48,7 @@ type DelegateOptions struct {
 func (r *Request[C]) DelegateWith(plugin string, o DelegateOptions) *Delegate {
 	d := &Delegate{
 		plugin: plugin, network: r.Network, ifName: r.IfName, version: r.CNIVersion, options: o,
-		inv: r.inv, prev: r.PrevResult, valid: r.Valid, executor: r.delegates, undo: r.Undo,
+		inv: r.inv, prev: r.PrevResult, valid: r.Valid, executor: r.delegates, undo: r.Undo, netnsForDel: r.netnsForDel,
 	}
 	if d.executor == nil {
 		d.executor = Exec{}
@@ -71,6 +72,27 @@ func (r *Request[C]) DelegateWith(plugin string, o DelegateOptions) *Delegate {
 		d.configure(r.RawConfig)
 	}
 	return d
+}
+
+// netnsForDel returns the CNI_NETNS of a delegate's DEL, as [Delegate.Del] describes it.
+func (r *Request[C]) netnsForDel() (string, error) {
+	ns := r.NetNS
+	if r.Command != CommandDel { // the container may have died since the ADD that this DEL undoes
+		del := r.inv
+		del.Command = CommandDel
+
+		var err error
+		if ns, err = guardNetNS(del, r.allowHostNetNS); err != nil {
+			return "", err
+		}
+	}
+
+	path := r.inv.NetNS
+	harmless := path == names.NoNetNS || callbacks.LeadsNowhere(path)
+	if ns.Gone && !harmless {
+		return "", nil
+	}
+	return path, nil
 }
 
 // rejectOption records the first invalid option. An empty fault means that the option is valid.

@@ -58,7 +58,8 @@ type Plugin[C any] struct {
 	Delegates Executor      // finds delegates; default Exec{}
 
 	// AllowHostNetNS serves requests for the plugin's own namespace, and for /dev/null, which callers that only want
-	// an IP address pass to an IPAM plugin. cnitest.Invoke works without it.
+	// an IP address pass to an IPAM plugin. Delegates then get the plugin's own namespace too, even in DEL.
+	// cnitest.Invoke works without it.
 	AllowHostNetNS bool
 
 	// Log returns the log file of a request, in addition to standard error; default: no
@@ -152,10 +153,11 @@ type Request[C any] struct {
 	// of Plugin.Log. The handler sets it; it is never nil then.
 	Log *slog.Logger
 
-	inv         Invocation
-	delegates   Executor
-	undo        []undoStep
-	noValidList bool // a GC without a list of valid attachments
+	inv            Invocation
+	delegates      Executor
+	undo           []undoStep
+	noValidList    bool // a GC without a list of valid attachments
+	allowHostNetNS bool
 }
 
 // Undo registers a function that undoes a step of an ADD. When the handler fails,
