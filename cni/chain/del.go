@@ -6,6 +6,7 @@ import (
 	"encoding/json"
 	"errors"
 	"fmt"
+	"os"
 	"slices"
 	"strings"
 
@@ -22,8 +23,10 @@ import (
 // An incomplete attachment is always deleted on a best-effort basis.
 //
 // A missing or damaged cache file is not an error; the plugins of l then get no result.
-// Omitted parameters come from the cache, except a NetNS whose path may now name another namespace: below /proc,
-// or if another cached container has the same path.
+//
+// Omitted parameters come from the cache, except a NetNS that could mislead the plugins: a path below /proc, one that
+// another cached container has too, a plain file, or a namespace that is evidently not the container's. Otherwise the
+// path is passed even if it leads nowhere, because some plugins reset their device only if they get one.
 func (r Runner) Del(ctx context.Context, l *List, a Attachment) error {
 	c, err := newCall(l, a)
 	if err != nil {
@@ -34,7 +37,7 @@ func (r Runner) Del(ctx context.Context, l *List, a Attachment) error {
 	return x.runLocked(ctx, cni.CommandDel, func(ctx context.Context) error {
 		cached := x.cachedAdd()
 		x.call = x.call.fillFromCache(cached)
-		if c.netns == "" && x.pathMayBeReused() {
+		if c.netns == "" && (x.pathMayBeReused() || cached.pathReplaced()) {
 			x.call.netns = ""
 		}
 		return x.del(ctx, cached)
@@ -54,6 +57,12 @@ func (x run) pathMayBeReused() bool {
 		return true
 	}
 	return pathUsersOf(entries).mayBeReused(x.call.netns)
+}
+
+// pathReplaced reports whether something else has taken the place of the container's namespace at the cached path.
+// Plugins fail every DEL with a plain file, and would remove an interface from another container's namespace.
+func (r *record) pathReplaced() bool {
+	return r != nil && r.NetNS != "" && r.hostRefs().pathReplaced()
 }
 
 // del runs DEL and removes the attachment from the cache.
@@ -208,5 +217,8 @@ func pathUsersOf(entries []entry) pathUsers {
 // mayBeReused reports whether path may now lead to another container's namespace, as under /proc, where PIDs are
 // reused. A DEL there could affect that container. Omitting the path is safe, because DEL must work without it.
 func (h pathUsers) mayBeReused(path string) bool {
+	if path == os.DevNull { // containers without a namespace share it
+		return false
+	}
 	return strings.HasPrefix(path, "/proc/") || len(h[path]) > 1
 }

@@ -6,4 +6,6 @@ func identify(string) *identity { return nil }
 
 func (hostRefs) namespaceEnded(string) bool { return false }
 
+func (hostRefs) pathReplaced() bool { return false }
+
 func paired(string) bool { return true }

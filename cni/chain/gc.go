@@ -26,8 +26,7 @@ import (
 // for instance a configuration of CRI-O that Multus also passes to plugins: neither runtime lists the attachments
 // of the other.
 //
-// The deletions omit the namespace if its path may now name another one: below /proc, or if another cached container
-// has the same path.
+// The deletions pass the cached path of the namespace by the same rules as a [Runner.Del] without a path.
 //
 // GC waits for running operations and delays new ones. An attachment whose ADD finishes meanwhile counts as valid.
 // If an ADD can finish after you build valid but before you call GC, use [Runner.GCFunc].
@@ -130,7 +129,7 @@ func (x run) deleteStale(ctx context.Context, entries []entry, valid []cni.Attac
 func (x run) deleteCached(ctx context.Context, e entry, held pathUsers) error {
 	x.call = call{key: e.key}.fillFromCache(e.record)
 	x.BestEffortDel = true
-	if held.mayBeReused(x.call.netns) {
+	if held.mayBeReused(x.call.netns) || e.record.pathReplaced() {
 		x.call.netns = ""
 	}
 
