@@ -28,6 +28,10 @@ import (
 // fails would remove the first attachment, and so would a DEL after this error. But if the network namespace of the
 // cached attachment is gone, as after a reboot, Add first deletes that attachment with the parameters of its ADD.
 // The new namespace may have the same path.
+//
+// Some plugins fail every DEL without a namespace, or after a failed ADD. So if the DEL of an earlier attachment to
+// this network fails, Add logs a warning and goes on, and that plugin's state for the old addresses may stay. Add fails
+// if a later DEL may succeed (after code 5 or 11, a timeout or a signal), or if the attachment is another network's.
 func (r Runner) Add(ctx context.Context, l *List, a Attachment) (*cni.Result, error) {
 	c, err := newCall(l, a)
 	if err == nil {
@@ -80,16 +84,26 @@ func (x run) admit(ctx context.Context) error {
 	// An earlier ADD did not finish, so clean up after it.
 	x.call = call{key: k, netns: x.call.netns}.fillFromCache(cached)
 	x.undoing = true
+	if err := x.delBeforeAdd(ctx, cached); err != nil {
+		return fmt.Errorf("clean up after an earlier ADD: %w", err)
+	}
+	return nil
+}
+
+// delBeforeAdd deletes an earlier ADD of the attachment that is being added. A plugin that would fail every DEL must
+// not block the container forever, so its failure is only a warning, and the record stays until the ADD replaces it.
+func (x run) delBeforeAdd(ctx context.Context, cached *record) error {
 	failed := x.detach(ctx, cached)
-	if slices.ContainsFunc(failed, cached.retryable) {
-		return fmt.Errorf("clean up after an earlier ADD: %w", joinPluginErrors(failed))
+	if len(failed) == 0 {
+		return x.cache().remove(x.call.key)
 	}
-	if len(failed) > 0 { // some plugins refuse every DEL after a failed ADD
-		x.Log.Warn("continuing with ADD despite leftovers of an earlier ADD",
-			"attachment", x.call, "error", joinPluginErrors(failed))
-		return nil
+	if slices.ContainsFunc(failed, transient) {
+		return joinPluginErrors(failed)
 	}
-	return x.cache().remove(k)
+
+	x.Log.Warn("continuing with ADD despite leftovers of an earlier ADD",
+		"attachment", x.call, "addresses", cached.addresses(), "error", joinPluginErrors(failed))
+	return nil
 }
 
 // admitInterface refuses an interface that is attached to another network, unless that attachment's namespace is gone.

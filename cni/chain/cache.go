@@ -5,6 +5,7 @@ import (
 	"encoding/json"
 	"errors"
 	"fmt"
+	"net/netip"
 	"path/filepath"
 	"slices"
 	"strings"
@@ -65,6 +66,16 @@ func (r *record) parsed() (*cni.Result, error) {
 	return result, nil
 }
 
+// addresses returns the IP addresses of the result, none if it is missing or damaged.
+func (r *record) addresses() (addresses []netip.Prefix) {
+	if result, err := r.parsed(); err == nil {
+		for _, ip := range result.IPs {
+			addresses = append(addresses, ip.Address)
+		}
+	}
+	return addresses
+}
+
 // cache stores each record in a file. Files are replaced atomically, and are on disk before save returns.
 type cache struct {
 	dir       string
@@ -81,6 +92,7 @@ func (r Runner) cache() cache {
 
 func (c cache) path(k key) string { return filepath.Join(c.dir, k.fileName()) }
 
+// save stores the record of k. An incomplete record begins a new ADD, so it also replaces the inherited ones.
 func (c cache) save(k key, r record) error {
 	r.Version = recordVersion
 	r.setKey(k)
@@ -92,6 +104,10 @@ func (c cache) save(k key, r record) error {
 	}
 	if err := writeFile(c.path(k), data); err != nil {
 		return fmt.Errorf("write cache file of %s: %w", k, err)
+	}
+
+	if r.Incomplete {
+		return c.removeInherited(k)
 	}
 	return nil
 }
@@ -126,12 +142,22 @@ func (e entry) loopback() bool {
 
 // remove deletes the records of k, the preferred one last; a missing record is not an error.
 func (c cache) remove(k key) error {
+	if err := c.removeInherited(k); err != nil {
+		return err
+	}
+	return c.removeOwn(k)
+}
+
+func (c cache) removeInherited(k key) error {
 	for _, other := range slices.Backward(c.inherited) {
 		if err := other.remove(k); err != nil {
 			return fmt.Errorf("remove cache file of %s: %w", k, err)
 		}
 	}
+	return nil
+}
 
+func (c cache) removeOwn(k key) error {
 	if err := disk.Remove(c.path(k)); err != nil {
 		return fmt.Errorf("remove cache file of %s: %w", k, err)
 	}

@@ -117,15 +117,11 @@ func (x run) detach(ctx context.Context, cached *record) []*PluginError {
 
 // retryable reports whether a DEL with the cached configuration may succeed later.
 func (r *record) retryable(e *PluginError) bool {
-	switch e.Code {
-	case cni.CodeIncompatibleVersion, cni.CodeUnsupportedField, cni.CodeInvalidConfig: // includes a missing plugin
-		return false
-	case cni.CodeTryAgain, cni.CodeIO:
-		return true
-	}
-
 	// The configuration of an incomplete ADD may never have worked, and many plugins refuse a configuration with code 999.
-	return !r.Incomplete || e.ExitStatus < 0
+	if r.Incomplete {
+		return transient(e)
+	}
+	return !refusesConfig(e)
 }
 
 // cachedList returns the list of a cached ADD in the version of that ADD, nil if the list is missing or unusable.

@@ -76,14 +76,15 @@ func (f hostRefs) ended(ctx context.Context, next string) bool {
 // For any other attachment it returns ErrAttached.
 func (x run) deleteIfEnded(ctx context.Context, cached *record) error {
 	k := cached.key()
+	otherNetwork := k != x.call.key
 	if !cached.hostRefs().ended(ctx, x.call.netns) {
-		if k != x.call.key {
+		if otherNetwork {
 			return attachedElsewhere(k)
 		}
 		return fmt.Errorf("%s: %w; DEL it first", k, ErrAttached)
 	}
 
-	if k != x.call.key {
+	if otherNetwork {
 		l, err := Parse(cached.Config)
 		if err != nil {
 			return fmt.Errorf("%s: %w, and its cached configuration is unusable: %w; DEL it first", k, ErrAttached, err)
@@ -95,7 +96,13 @@ func (x run) deleteIfEnded(ctx context.Context, cached *record) error {
 	x.BestEffortDel = true
 	x.Log.Warn("deleting an attachment whose network namespace is gone", "attachment", x.call, "netns", x.call.netns)
 	x.call.netns = "" // the path may lead to another namespace
-	if err := x.del(ctx, cached); err != nil {
+
+	// The ADD does not replace another network's record, and a later DEL of that would remove the new interface.
+	del := x.delBeforeAdd
+	if otherNetwork {
+		del = x.del
+	}
+	if err := del(ctx, cached); err != nil {
 		return fmt.Errorf("delete %s, whose network namespace is gone: %w", k, err)
 	}
 	return nil

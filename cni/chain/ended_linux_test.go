@@ -1,12 +1,18 @@
 package chain
 
 import (
+	"fmt"
+	"log/slog"
 	"os/exec"
+	"path/filepath"
+	"strings"
 	"syscall"
 	"testing"
 
+	"github.com/stretchr/testify/assert"
 	"github.com/stretchr/testify/require"
 
+	"github.com/cnikit/cnikit/cni"
 	"github.com/cnikit/cnikit/internal/test/testenv"
 )
 
@@ -27,4 +33,101 @@ func TestANamespaceThatWeCannotEnterHasNotEnded(t *testing.T) {
 
 	testenv.DropSysAdmin(t)
 	require.False(t, cached.namespaceEnded("/proc/self/ns/net"))
+}
+
+// restarted returns a kit whose container c1 has lost its namespace, the container in a new one, and the kit's log.
+func restarted(t *testing.T, l *List, plugins map[string]script) (*kit, Attachment, *strings.Builder) {
+	t.Helper()
+	k, log := newKit(t, false, plugins), new(strings.Builder)
+	k.Log = slog.New(slog.NewTextHandler(log, nil))
+
+	a := Attachment{ContainerID: "c1", NetNS: filepath.Join(t.TempDir(), "c1"), IfName: "eth0"}
+	mountNamespace(t, a.NetNS)
+	_, err := k.Add(t.Context(), l, a)
+	require.NoError(t, err)
+	k.forget()
+
+	mountNamespace(t, a.NetNS)
+	return k, a, log
+}
+
+// Some plugins, such as the reference sbr, fail every DEL without a namespace.
+func TestRestartAfterAFailedDel(t *testing.T) {
+	if !testenv.OwnUser(t) { // which hides the namespaces of the machine's processes
+		return
+	}
+	l := abc(t, "1.0.0")
+	failingWith := func(code cni.Code) map[string]script {
+		return map[string]script{"a": {}, "b": {cni.CommandDel: {Code: code, Msg: "no namespace"}}, "c": nil}
+	}
+
+	for _, code := range []cni.Code{cni.CodeInternal, cni.CodeInvalidEnvironment, cni.CodeInvalidConfig} {
+		t.Run(fmt.Sprintf("code %d is a warning", code), func(t *testing.T) {
+			k, a, log := restarted(t, l, failingWith(code))
+			_, err := k.Add(t.Context(), l, a)
+			require.NoError(t, err)
+
+			release := k.seen()[2]
+			assert.Empty(t, release.Inv.NetNS)
+			assert.Contains(t, release.key(t, "prevResult"), "10.0.0.2")
+			assert.Equal(t, []string{"DEL c", "DEL b", "DEL a", "ADD a", "ADD b", "ADD c"}, k.order())
+			assert.Regexp(t, `level=WARN .*addresses=\[10.0.0.2/24\] .*plugin scripted-b`, log.String())
+
+			require.NoError(t, k.Check(t.Context(), l, a))
+			_, err = k.Add(t.Context(), l, a)
+			require.ErrorIs(t, err, ErrAttached, "the record has the new namespace")
+		})
+	}
+
+	for _, code := range []cni.Code{cni.CodeTryAgain, cni.CodeIO} {
+		t.Run(fmt.Sprintf("code %d stops the ADD", code), func(t *testing.T) {
+			plugins := failingWith(code)
+			k, a, _ := restarted(t, l, plugins)
+			_, err := k.Add(t.Context(), l, a)
+			require.ErrorContains(t, err, "no namespace")
+			assert.Equal(t, []string{"DEL c", "DEL b", "DEL a"}, k.order())
+
+			clear(plugins["b"])
+			_, err = k.Add(t.Context(), l, a)
+			require.NoError(t, err)
+			assert.Contains(t, k.seen()[1].key(t, "prevResult"), "10.0.0.2", "the record was kept")
+		})
+	}
+
+	t.Run("another network's attachment stops the ADD", func(t *testing.T) {
+		plugins := failingWith(cni.CodeInternal)
+		k, a, _ := restarted(t, l, plugins)
+		_, err := k.Add(t.Context(), otherNetwork(t), a)
+		require.ErrorContains(t, err, "delete net/c1/eth0, whose network namespace is gone")
+		assert.Equal(t, []string{"DEL c", "DEL b", "DEL a"}, k.order())
+		assert.Equal(t, []string{"net/c1/eth0"}, k.keys())
+
+		clear(plugins["b"])
+		_, err = k.Add(t.Context(), otherNetwork(t), a)
+		require.NoError(t, err)
+		assert.Equal(t, []string{"other/c1/eth0"}, k.keys())
+	})
+
+	t.Run("the remains stay cached when the new ADD fails", func(t *testing.T) {
+		plugins := failingWith(cni.CodeInternal)
+		k, a, _ := restarted(t, l, plugins)
+		plugins["a"][cni.CommandAdd] = reply{Code: cni.CodeInternal, Msg: "no address"}
+		_, err := k.Add(t.Context(), l, a)
+		require.ErrorContains(t, err, "no address")
+		require.ErrorIs(t, k.Check(t.Context(), l, a), ErrIncomplete)
+	})
+
+	t.Run("a record of libcni is replaced", func(t *testing.T) {
+		k := newKit(t, false, map[string]script{"a": {cni.CommandDel: {Code: cni.CodeInternal, Msg: "no namespace"}}})
+		old := strings.Replace(libcniFile("net", "c1"), "{", `{"netns":"/absent",`, 1)
+		k.LibcniDirs = []string{writeFiles(t, map[string]string{"results/net-c1-eth0": old})}
+		a := Attachment{ContainerID: "c1", NetNS: filepath.Join(t.TempDir(), "c1"), IfName: "eth0"}
+		mountNamespace(t, a.NetNS)
+
+		_, err := k.Add(t.Context(), conflist(t, "1.0.0", "a"), a)
+		require.NoError(t, err)
+		assert.Equal(t, []string{"DEL a", "ADD a"}, k.order())
+		assert.NoFileExists(t, filepath.Join(k.LibcniDirs[0], "results/net-c1-eth0"),
+			"libcni would take the old addresses for the container's")
+	})
 }

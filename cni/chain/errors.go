@@ -93,6 +93,17 @@ func temporary(err error) bool {
 	return errors.As(err, &reported) && reported.Code == cni.CodeTryAgain && !errors.Is(err, errNoAnswer)
 }
 
+// transient reports whether a failure is known to have a cause that may pass. That includes a timeout.
+func transient(e *PluginError) bool {
+	killed := e.ExitStatus < 0 && !refusesConfig(e)
+	return killed || e.Code == cni.CodeTryAgain || e.Code == cni.CodeIO
+}
+
+// refusesConfig reports whether a plugin is missing or does not accept its configuration.
+func refusesConfig(e *PluginError) bool {
+	return e.Code == cni.CodeIncompatibleVersion || e.Code == cni.CodeUnsupportedField || e.Code == cni.CodeInvalidConfig
+}
+
 // busy reports whether a plugin did not start because its file is open for writing.
 func busy(err error) bool {
 	var reported *cni.Error
