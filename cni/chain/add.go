@@ -1,6 +1,7 @@
 package chain
 
 import (
+	"cmp"
 	"context"
 	"encoding/json"
 	"errors"
@@ -35,7 +36,7 @@ import (
 func (r Runner) Add(ctx context.Context, l *List, a Attachment) (*cni.Result, error) {
 	c, err := newCall(l, a)
 	if err == nil {
-		err = c.checkComplete()
+		err = cmp.Or(c.checkComplete(), r.checkWriteLibcni())
 	}
 	if err != nil {
 		return nil, fmt.Errorf("add attachment: %w", err)
@@ -64,7 +65,7 @@ func (l *List) loopback() bool { return len(l.Plugins) == 1 && l.Plugins[0].Type
 
 // admit refuses an attachment that already exists. If it is incomplete or its namespace is gone, admit deletes it.
 func (x run) admit(ctx context.Context) error {
-	if err := makeDir(x.cache().dir); err != nil {
+	if err := x.cache().makeDirs(); err != nil {
 		return err
 	}
 
@@ -186,7 +187,7 @@ func (x run) storeResult(raw json.RawMessage) (*cni.Result, error) {
 
 // save stores the attachment; without a result it is incomplete.
 func (x run) save(result json.RawMessage) error {
-	return x.cache().save(x.call.key, record{
+	r := record{
 		NetNS:        x.call.netns,
 		Identity:     x.identity,
 		Capabilities: x.call.capabilities,
@@ -196,7 +197,17 @@ func (x run) save(result json.RawMessage) error {
 		Incomplete:   result == nil,
 		Nonce:        strconv.FormatUint(rand.Uint64(), 16),
 		args:         x.call.args,
-	})
+	}
+
+	if x.WriteLibcni && !r.Incomplete { // libcni has no format for an incomplete ADD
+		err := x.cache().saveForLibcni(x.call.key, r)
+		if !errors.Is(err, errNameUnavailable) {
+			return err
+		}
+		x.Log.Warn("keeping the result in CacheDir, where libcni will not find it after a rollback",
+			"attachment", x.call, "error", err)
+	}
+	return x.cache().save(x.call.key, r)
 }
 
 // rollback runs DEL for the plugins that ran before the ADD failed with cause. It returns the error for Add's caller.

@@ -80,14 +80,26 @@ func (r *record) addresses() (addresses []netip.Prefix) {
 type cache struct {
 	dir       string
 	inherited []inherited // in the order of precedence, after dir
+	libcni    libcniCache // where finished ADDs belong, if not in dir; it is also among inherited
 }
 
 func (r Runner) cache() cache {
 	c := cache{dir: r.dir("attachments")}
 	for _, dir := range r.LibcniDirs {
-		c.inherited = append(c.inherited, libcniCache(filepath.Join(dir, "results")), multusCache(filepath.Clean(dir)))
+		c.inherited = append(c.inherited, libcniCacheIn(dir), multusCache(filepath.Clean(dir)))
+	}
+	if r.WriteLibcni && len(r.LibcniDirs) > 0 {
+		c.libcni = libcniCacheIn(r.LibcniDirs[0])
 	}
 	return c
+}
+
+// makeDirs creates the directories that an ADD writes to.
+func (c cache) makeDirs() error {
+	if err := makeDir(c.dir); err != nil || c.libcni == "" {
+		return err
+	}
+	return makeDir(string(c.libcni))
 }
 
 func (c cache) path(k key) string { return filepath.Join(c.dir, k.fileName()) }
@@ -112,14 +124,37 @@ func (c cache) save(k key, r record) error {
 	return nil
 }
 
+// saveForLibcni stores a finished ADD only in libcni's cache, so that no record stays behind if libcni deletes the
+// attachment. After errNameUnavailable nothing has changed.
+func (c cache) saveForLibcni(k key, r record) error {
+	r.setKey(k)
+	if err := c.libcni.create(r); err != nil {
+		return fmt.Errorf("write libcni's cache file of %s: %w", k, err)
+	}
+	return c.removeOwn(k)
+}
+
+// supersedes reports whether r is a finished ADD, and other an incomplete one of the same attachment in another cache.
+// Then r is the newer one, because an ADD begins by removing the inherited records: its process was killed just after
+// it had stored r, or libcni has added the container since.
+func (r *record) supersedes(other *record) bool {
+	if r == nil || other == nil {
+		return false
+	}
+	return other.Incomplete && !r.Incomplete && len(r.Config) > 0 // a bare result may be another attachment's
+}
+
 // load returns the record of k. The error matches ErrNotAttached when it is absent and ErrDamaged when it is invalid.
 func (c cache) load(k key) (*record, error) {
 	r, err := readRecord(c.path(k))
 	for _, other := range c.inherited {
-		if err == nil {
+		if err == nil && !r.Incomplete {
 			break
 		}
-		if found, otherErr := other.load(k); otherErr == nil || errors.Is(err, ErrNotAttached) {
+
+		found, otherErr := other.load(k)
+		onlyReadable := err != nil && otherErr == nil
+		if onlyReadable || errors.Is(err, ErrNotAttached) || found.supersedes(r) {
 			r, err = found, otherErr
 		}
 	}
@@ -224,12 +259,25 @@ func (c cache) listOf(containerID string) ([]entry, error) {
 		entries = append(entries, more...)
 	}
 
-	// The sort is stable, so of several entries for one attachment, the one from the preferred cache survives.
+	// The sort is stable, so of several entries for one attachment, the one from the preferred cache comes first.
 	slices.SortStableFunc(entries, func(a, b entry) int {
 		return cmp.Or(cmp.Compare(a.key.network, b.key.network), cmp.Compare(a.key.containerID, b.key.containerID),
 			cmp.Compare(a.key.ifName, b.key.ifName))
 	})
-	return slices.CompactFunc(entries, func(a, b entry) bool { return a.key == b.key && a.key != key{} }), nil
+	return oneForEachKey(entries), nil
+}
+
+// oneForEachKey keeps the first of neighboring entries with the same key, unless a later one supersedes it.
+func oneForEachKey(entries []entry) (kept []entry) {
+	for _, e := range entries {
+		switch last := len(kept) - 1; {
+		case last < 0, e.key == key{}, e.key != kept[last].key:
+			kept = append(kept, e)
+		case e.record.supersedes(kept[last].record):
+			kept[last] = e
+		}
+	}
+	return kept
 }
 
 // listOwn reads the records in c.dir. Other files are ignored.

@@ -117,6 +117,21 @@ func TestRestartAfterAFailedDel(t *testing.T) {
 		require.ErrorIs(t, k.Check(t.Context(), l, a), ErrIncomplete)
 	})
 
+	t.Run("with WriteLibcni", func(t *testing.T) {
+		k, results := writingLibcni(t, failingWith(cni.CodeInternal))
+		a := Attachment{ContainerID: "c1", NetNS: filepath.Join(t.TempDir(), "c1"), IfName: "eth0"}
+		for range 2 {
+			mountNamespace(t, a.NetNS)
+			_, err := k.Add(t.Context(), l, a)
+			require.NoError(t, err)
+			assert.Equal(t, []string{"net-c1-eth0"}, namesIn(t, results))
+			assert.Empty(t, namesIn(t, k.cache().dir))
+
+			_, err = k.Add(t.Context(), l, a)
+			require.ErrorIs(t, err, ErrAttached, "the file has the identity of the namespace")
+		}
+	})
+
 	t.Run("a record of libcni is replaced", func(t *testing.T) {
 		k := newKit(t, false, map[string]script{"a": {cni.CommandDel: {Code: cni.CodeInternal, Msg: "no namespace"}}})
 		old := strings.Replace(libcniFile("net", "c1"), "{", `{"netns":"/absent",`, 1)

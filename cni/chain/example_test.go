@@ -122,3 +122,22 @@ func ExampleRunner_node() {
 	}
 	fmt.Println(result.IPs, runner.Check(ctx, list, pod), runner.Del(ctx, list, pod))
 }
+
+// A runtime that replaces libcni takes over its containers, and lets libcni take the new ones after a rollback.
+func ExampleRunner_writeLibcni() {
+	list, err := chain.LoadNetwork("/etc/cni/net.d", "pods")
+	if err != nil {
+		panic(err)
+	}
+
+	runner := chain.Runner{
+		Path:        []string{"/opt/cni/bin"},
+		LibcniDirs:  []string{"/var/lib/cni"},
+		WriteLibcni: true,
+	}
+	pod := chain.Attachment{ContainerID: "web", NetNS: "/run/netns/web", IfName: "eth0"}
+	if _, err := runner.Add(context.Background(), list, pod); err != nil {
+		panic(err)
+	}
+	// The result is now in /var/lib/cni/results/pods-web-eth0.
+}

@@ -74,6 +74,10 @@ func (k key) valid() bool {
 // begin with a dot.
 const temporaryPattern = ".*.tmp"
 
+// sharedTemporaryPattern matches our temporary files and directories among the files of libcni and Multus. The name
+// tells GC that they are ours.
+const sharedTemporaryPattern = ".cnikit-*.tmp"
+
 // writeFile replaces path atomically by a file of mode 0600 and returns when both file and name are on disk.
 func writeFile(path string, data []byte) error {
 	return disk.Replace(path, temporaryPattern, data, 0o600)

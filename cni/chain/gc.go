@@ -12,7 +12,6 @@ import (
 	"time"
 
 	"github.com/cnikit/cnikit/cni"
-	"github.com/cnikit/cnikit/internal/disk"
 )
 
 // GC removes all resources that do not belong to an attachment in valid. valid must list every attachment of the
@@ -154,19 +153,27 @@ func (x run) sendGC(ctx context.Context, valid json.RawMessage) error {
 	return errors.Join(errs...)
 }
 
-// sweep removes the lock files and temporary files of killed processes. Temporary files stay for an hour, longer than
-// any writer needs: Status, for example, writes without a lock.
+// sweep removes the lock files and temporary files of killed processes.
 func (x run) sweep() error {
 	x.sweepLocks()
 
+	errs := []error{sweepDir(x.cache().dir, temporaryPattern), sweepDir(x.dir(versionsDir), temporaryPattern)}
+	for _, dir := range x.LibcniDirs { // also without WriteLibcni, which may have been set earlier
+		errs = append(errs, sweepDir(dir, sharedTemporaryPattern))
+		errs = append(errs, sweepDir(string(libcniCacheIn(dir)), sharedTemporaryPattern))
+	}
+	return errors.Join(errs...)
+}
+
+// sweepDir removes the temporary files and directories that match a pattern. They stay for an hour, longer than any
+// writer needs: Status, for example, writes without a lock.
+func sweepDir(dir, pattern string) error {
 	var errs []error
-	for _, dir := range []string{x.cache().dir, x.dir(versionsDir)} {
-		files, _ := fs.Glob(os.DirFS(dir), temporaryPattern) // the pattern is valid
-		for _, name := range files {
-			path := filepath.Join(dir, name)
-			if info, err := os.Lstat(path); err == nil && time.Since(info.ModTime()) >= time.Hour {
-				errs = append(errs, disk.Remove(path))
-			}
+	files, _ := fs.Glob(os.DirFS(dir), pattern) // the pattern is valid
+	for _, name := range files {
+		path := filepath.Join(dir, name)
+		if info, err := os.Lstat(path); err == nil && time.Since(info.ModTime()) >= time.Hour {
+			errs = append(errs, os.RemoveAll(path))
 		}
 	}
 	return errors.Join(errs...)

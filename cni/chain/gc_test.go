@@ -169,7 +169,17 @@ func TestGCOfTheCacheItself(t *testing.T) {
 
 // A container is deleted and added with the same ID after the caller has listed the valid attachments.
 func TestGCKeepsAttachmentThatIsAddedAgain(t *testing.T) {
-	k, l := newKit(t, false, map[string]script{"a": nil}), conflist(t, "1.1.0", "a")
+	t.Run("CacheDir", func(t *testing.T) {
+		testGCKeepsAttachmentThatIsAddedAgain(t, newKit(t, false, map[string]script{"a": nil}))
+	})
+	t.Run("WriteLibcni", func(t *testing.T) {
+		k, _ := writingLibcni(t, map[string]script{"a": nil})
+		testGCKeepsAttachmentThatIsAddedAgain(t, k)
+	})
+}
+
+func testGCKeepsAttachmentThatIsAddedAgain(t *testing.T, k *kit) {
+	l := conflist(t, "1.1.0", "a")
 	require.NoError(t, k.attach(t.Context(), l, "again"))
 	require.NoError(t, k.attach(t.Context(), l, "stale"))
 	collector := k.Runner

@@ -4,15 +4,12 @@ import (
 	"cmp"
 	"encoding/json"
 	"errors"
-	"fmt"
 	"os"
 	"path/filepath"
 	"strconv"
 	"strings"
 
-	"github.com/cnikit/cnikit/cni"
 	"github.com/cnikit/cnikit/internal/disk"
-	"github.com/cnikit/cnikit/internal/document"
 	"github.com/cnikit/cnikit/internal/ordered"
 )
 
@@ -22,96 +19,6 @@ type inherited interface {
 	load(key) (*record, error)
 	listOf(containerID string) ([]entry, error)
 	remove(key) error
-}
-
-// libcniCache is the directory "results" of libcni, with one file for each finished ADD.
-type libcniCache string
-
-// path returns the file of k. Other keys may have the same file, because the parts may contain hyphens.
-func (c libcniCache) path(k key) string {
-	return filepath.Join(string(c), k.network+"-"+k.containerID+"-"+k.ifName)
-}
-
-func (c libcniCache) load(k key) (*record, error) {
-	r, err := readLibcni(c.path(k))
-	switch {
-	case err != nil:
-		return nil, err
-	case r.key() == key{}: // the older format stores only the result
-		r.setKey(k)
-	case r.key() != k:
-		return nil, ErrNotAttached
-	}
-	return r, nil
-}
-
-func (c libcniCache) listOf(containerID string) ([]entry, error) {
-	files, err := readDir(string(c))
-	var entries []entry
-	for _, f := range files {
-		if !f.Type().IsRegular() || !strings.Contains(f.Name(), containerID) {
-			continue
-		}
-
-		path := filepath.Join(string(c), f.Name())
-		switch r, err := readLibcni(path); {
-		case errors.Is(err, ErrNotAttached): // deleted since the listing
-		case err != nil:
-			entries = append(entries, entry{file: path, err: err})
-		case !r.key().valid() || c.path(r.key()) != path:
-			entries = append(entries,
-				entry{file: path, err: fmt.Errorf("%w: %s does not name its attachment", ErrDamaged, path)})
-		default:
-			entries = append(entries, entry{key: r.key(), file: path, record: r})
-		}
-	}
-	return entries, err
-}
-
-func (c libcniCache) remove(k key) error {
-	switch _, err := c.load(k); {
-	case errors.Is(err, ErrNotAttached):
-		return nil
-	case err != nil && !errors.Is(err, ErrDamaged):
-		return err
-	}
-	return disk.Remove(c.path(k))
-}
-
-// readLibcni reads a file of the kind cniCacheV1, or a file of the older format, which has only the result.
-func readLibcni(path string) (*record, error) {
-	data, err := readFile(path)
-	if err != nil {
-		return nil, err
-	}
-
-	var f struct {
-		Kind, NetworkName, ContainerID, IfName, NetNS string
-
-		Config         []byte
-		CNIArgs        [][2]string
-		CapabilityArgs map[string]json.RawMessage
-		Result         json.RawMessage
-	}
-	switch err := document.Unmarshal(data, &f); {
-	case err != nil:
-		return nil, fmt.Errorf("%w: %s: %w", ErrDamaged, path, err)
-	case f.Kind == "":
-		f.Result = data
-	case f.Kind != "cniCacheV1":
-		return nil, fmt.Errorf("%w: %s: its format is %q, but only cniCacheV1 is supported",
-			ErrDamaged, path, document.Short(f.Kind))
-	}
-
-	result, _ := ordered.Parse(f.Result) // checked when it is used
-	r := &record{
-		Network: f.NetworkName, ContainerID: f.ContainerID, IfName: f.IfName, NetNS: f.NetNS, Capabilities: f.CapabilityArgs,
-		CNIVersion: cmp.Or(result.Text("cniVersion"), firstVersion), Config: f.Config, Result: f.Result, lacksDropIns: true,
-	}
-	for _, pair := range f.CNIArgs {
-		r.args = append(r.args, cni.Arg{Key: pair[0], Value: pair[1]})
-	}
-	return r, nil
 }
 
 // multusCache is the directory in which Multus stores the networks of each container before it attaches them through
@@ -231,5 +138,5 @@ func (c multusCache) remove(k key) error {
 	if err != nil {
 		return err
 	}
-	return writeFile(path, data)
+	return disk.Replace(path, sharedTemporaryPattern, data, 0o600)
 }
