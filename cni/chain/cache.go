@@ -323,7 +323,8 @@ func (c cache) entry(k key, name string) entry {
 type Cached struct {
 	// Network is the network's name; empty if Err is set and the damaged file does not contain it.
 	Network string
-	// Attachment has the parameters of the ADD; its capabilities are json.RawMessage values.
+	// Attachment has the parameters of the ADD; its capabilities are json.RawMessage values. Clear NetNS before you
+	// pass it to [Runner.Del], which uses a caller's path even if that now leads to another container's namespace.
 	Attachment
 	// Config is the list at the time of the ADD; [Parse] reads it.
 	Config json.RawMessage
