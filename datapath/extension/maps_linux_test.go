@@ -4,6 +4,7 @@ import (
 	"bytes"
 	"cmp"
 	"context"
+	"errors"
 	"fmt"
 	"math/rand/v2"
 	"os"
@@ -37,6 +38,8 @@ const (
 	more    = "-DMORE"
 	swapped = "-DFIELDS=bytes,packets"
 )
+
+var errKnowsPin = errors.New("the handle knows a pin, which the extension's Pin would move and its Unpin remove")
 
 // release is a version of testdata/state.c.
 type release struct {
@@ -135,6 +138,7 @@ func counting(t *testing.T) (*rig, *process) {
 	require.NoError(t, p.flows().Put(uint32(0), [2]uint64{6, 7000}))
 	r.verdict("a")
 	require.Equal(t, [2]uint64{7, 7000}, p.flow(t, 0), "Assign leaves the maps with the hooks")
+	require.False(t, p.flows().IsPinned(), errKnowsPin)
 	require.NoError(t, r.outcome(p))
 	return r, p
 }
@@ -166,6 +170,10 @@ func TestBothChangedMaps(t *testing.T) {
 
 	v := release{Variant: swapped, Migrate: map[string]func(context.Context, *ebpf.Map, *ebpf.Map) error{
 		"flows": func(_ context.Context, from, to *ebpf.Map) error {
+			if from.IsPinned() || to.IsPinned() {
+				return errKnowsPin
+			}
+
 			var old [2]uint64
 			if err := from.Lookup(uint32(0), &old); err != nil {
 				return err

@@ -82,7 +82,7 @@ func (s *service) readPins() (record pinRecord, old map[string]mapstate.Old, err
 		if !strings.HasPrefix(file.Name(), pinPrefix) {
 			continue
 		}
-		m, err := ebpf.LoadPinnedMap(filepath.Join(s.server.PinDir, file.Name()), nil)
+		m, err := bpf.OpenMap(filepath.Join(s.server.PinDir, file.Name()))
 		if err != nil {
 			return record, old, err
 		}

@@ -107,6 +107,10 @@ func TestGuestOwnLoader(t *testing.T) {
 			return err
 		}
 		defer m.Close()
+		if m.IsPinned() || l.Slots[0].Target.IsPinned() {
+			return errKnowsPin
+		}
+
 		if err := m.Put(uint32(0), int32(9)); err != nil {
 			return err
 		}

@@ -47,7 +47,7 @@ func (l *Loaded) openSlots(slots []*wire.Slot, hooks []Hook) (err error) {
 
 		s := &Slot{Hook: hooks[i], Function: w.AttachTarget.GetSubprogName(), request: w}
 		if path := w.AttachTarget.GetPinPath(); path != "" {
-			s.Target, err = ebpf.LoadPinnedProgram(path, nil)
+			s.Target, err = bpf.OpenProgram(path)
 		} else {
 			s.Target, err = ebpf.NewProgramFromID(ebpf.ProgramID(w.AttachTarget.GetProgramId()))
 		}
@@ -90,7 +90,7 @@ func openMap(o *wire.Object) (m *ebpf.Map, err error) {
 	case o == nil:
 		return nil, errors.New("the host does not have it")
 	case o.PinPath != "":
-		m, err = ebpf.LoadPinnedMap(o.PinPath, nil)
+		m, err = bpf.OpenMap(o.PinPath)
 	default:
 		m, err = ebpf.NewMapFromID(ebpf.MapID(o.Id))
 	}

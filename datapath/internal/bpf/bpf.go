@@ -6,6 +6,27 @@ import "github.com/cilium/ebpf"
 // An Object is a program, a map or a link.
 type Object interface{ FD() int }
 
+// OpenMap opens a pinned map with a handle that doesn't know the pin. Use it for any map that may reach a user's code:
+// on a handle from [ebpf.LoadPinnedMap], Pin moves the pin and Unpin removes it.
+func OpenMap(path string) (*ebpf.Map, error) {
+	pinned, err := ebpf.LoadPinnedMap(path, nil)
+	if err != nil {
+		return nil, err
+	}
+	defer func() { _ = pinned.Close() }()
+	return pinned.Clone()
+}
+
+// OpenProgram is [OpenMap] for a program.
+func OpenProgram(path string) (*ebpf.Program, error) {
+	pinned, err := ebpf.LoadPinnedProgram(path, nil)
+	if err != nil {
+		return nil, err
+	}
+	defer func() { _ = pinned.Close() }()
+	return pinned.Clone()
+}
+
 // NewBlob returns a map that holds data. bpffs has no regular files, so a pinned blob takes their place.
 func NewBlob(name string, data []byte) (*ebpf.Map, error) {
 	return ebpf.NewMap(&ebpf.MapSpec{
