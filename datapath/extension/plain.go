@@ -4,7 +4,6 @@ package extension
 // the load, and so keeps a pod from starting, even with BestEffort. This file moves such failures into Prepare.
 
 import (
-	"cmp"
 	"context"
 	"errors"
 	"fmt"
@@ -28,7 +27,10 @@ func (s *service) ask(ctx context.Context, r *Request) (Answer, error) {
 	defer cancel()
 
 	answer, err := s.server.Prepare(ctx, r)
-	return answer, cmp.Or(err, answer.checkPlain())
+	if err != nil {
+		return answer, err
+	}
+	return answer, answer.checkPlain()
 }
 
 // checkPlainLoad returns an error if a plain host is already known to be unable to load the answer.
