@@ -9,7 +9,8 @@
 //		attach.TCX{Interface: device.Index, Egress: true}:              "to_netdev",
 //	})
 //
-// The same calls serve the first start, a change of hooks and a restart.
+// The same calls serve the first start, a change of hooks and a restart. For maps that are pinned by name or shared
+// with other programs, use [Attachment.ApplyWith].
 //
 // # Hook points
 //
@@ -50,6 +51,9 @@
 //  2. [Generation.Fill] fills a slot. Apply omits this step.
 //  3. [Generation.Activate] switches all hook points, or none if one fails. [Attachment.Rollback] switches them back.
 //  4. [Retire] waits until packets have left the old generation, and removes it.
+//
+// Unlike Apply, Load doesn't know the points. After lost pins it cannot find the programs that still run there, so
+// their successors start with empty maps. Nor do the steps try the other XDP attach type by themselves.
 //
 // Activate switches exit handlers first, then array entries, then the other points. Last, it detaches the points that
 // the new generation lacks, in reverse order. It refuses an empty slot that would deny, and an entrypoint whose exit

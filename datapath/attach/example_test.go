@@ -35,6 +35,26 @@ func Example() {
 	_ = apply
 }
 
+// A firewall replaces the XDP program that its previous release has attached, and keeps that program's maps.
+func ExampleAttachment_ApplyWith() {
+	var objects struct {
+		Rules *ebpf.Map `ebpf:"rules"`
+	}
+	takeOver := func(a *attach.Attachment, plan *datapath.Plan,
+		index int, id ebpf.ProgramID, dir string, oldMaps map[string]*ebpf.Map,
+	) error {
+		points := attach.Points{attach.XDP{Interface: index, Takeover: id}: "filter"}
+		g, err := a.ApplyWith(plan, points, attach.LoadOptions{
+			Collection: ebpf.CollectionOptions{Maps: ebpf.MapOptions{PinPath: dir}, MapReplacements: oldMaps},
+		})
+		if err != nil {
+			return err
+		}
+		return g.Collection.Assign(&objects) // from bpf2go
+	}
+	_ = takeOver
+}
+
 // An agent fills slots with the programs of other processes, and keeps the previous generation until a
 // check has passed.
 func ExampleGeneration() {

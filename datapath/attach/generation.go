@@ -9,7 +9,8 @@ import (
 	"github.com/cnikit/cnikit/datapath"
 )
 
-// LoadOptions change how [Attachment.Load] loads a plan. The zero value loads with cilium/ebpf and keeps the maps.
+// LoadOptions change how [Attachment.ApplyWith] and [Attachment.Load] load a plan. The zero value loads with
+// cilium/ebpf and keeps the maps.
 type LoadOptions struct {
 	// Collection is passed to the loader. Load adds the maps of the active generation to a copy of its MapReplacements;
 	// the caller's entries take precedence. Without a Cache, all loads of the process share one.

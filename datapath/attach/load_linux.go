@@ -22,6 +22,9 @@ import (
 // their values by name, and a PROG_ARRAY keeps the entries that were set at run time. For any other change of a map,
 // the error matches [ebpf.ErrMapIncompatible]; see [LoadOptions]. Constants are new, and so are the counters if the
 // hooks have changed. Maps that are pinned by name are left to the loader.
+//
+// Load doesn't know the hook points. So if the attachment's pins were lost, its maps start empty, even though the old
+// programs still run with theirs. [Attachment.ApplyWith] keeps them.
 func (a *Attachment) Load(plan *datapath.Plan, o LoadOptions) (g *Generation, err error) {
 	err = a.do("load generation of", func() error {
 		g, err = a.load(plan, o, nil)
@@ -104,7 +107,8 @@ func lacksPerfmon() bool {
 	return err == nil && effective&(1<<unix.CAP_PERFMON|1<<unix.CAP_SYS_ADMIN) == 0
 }
 
-// check rejects options that name unknown maps, and shared PROG_ARRAYs that the load would write to.
+// check rejects options that name unknown maps or lack what the loader needs, and shared PROG_ARRAYs that the load
+// would write to.
 func (o LoadOptions) check(spec *ebpf.CollectionSpec) error {
 	for _, name := range slices.Concat(o.Fresh, slices.Sorted(maps.Keys(o.Migrate))) {
 		if spec.Maps[name] == nil {
@@ -114,13 +118,36 @@ func (o LoadOptions) check(spec *ebpf.CollectionSpec) error {
 	}
 
 	for name, m := range spec.Maps {
-		shared := m.Pinning == ebpf.PinByName || o.Collection.MapReplacements[name] != nil
-		if shared && m.Type == ebpf.ProgramArray && len(m.Contents) > 0 {
+		if o.isSharedArray(name, m) && len(m.Contents) > 0 {
 			return fmt.Errorf("the PROG_ARRAY %q is shared, so its initial programs would run before the activation: "+
 				"attach them to TailCall points, or do not share the array", name)
 		}
 	}
+
+	if o.Loader != nil {
+		return nil // it may complete the options
+	}
+	return o.checkForDefaultLoader(spec)
+}
+
+func (o LoadOptions) checkForDefaultLoader(spec *ebpf.CollectionSpec) error {
+	for _, name := range slices.Sorted(maps.Keys(spec.Maps)) {
+		replacement, replaced := o.Collection.MapReplacements[name]
+		switch {
+		case replaced && replacement == nil:
+			return fmt.Errorf("the map %q in MapReplacements is nil: pass an open map, or remove the entry", name)
+		case !replaced && spec.Maps[name].Pinning == ebpf.PinByName && o.Collection.Maps.PinPath == "":
+			return fmt.Errorf("the map %q is pinned by name, but LoadOptions.Collection.Maps.PinPath is empty: "+
+				"set it to a directory in bpffs, and pass the options to ApplyWith or Load", name)
+		}
+	}
 	return nil
+}
+
+// isSharedArray reports whether a map is a PROG_ARRAY that is up to the loader, and so outlives the generation.
+func (o LoadOptions) isSharedArray(name string, m *ebpf.MapSpec) bool {
+	shared := m.Pinning == ebpf.PinByName || o.Collection.MapReplacements[name] != nil
+	return shared && m.Type == ebpf.ProgramArray
 }
 
 // load gives the loader clones of the inherited maps, which it may keep.

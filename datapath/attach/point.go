@@ -13,7 +13,8 @@ import (
 //
 // Each kind has a Takeover field: the ID of a foreign program that the new program replaces atomically. The field has
 // no effect if that program is not at the point. A failed activation restores the foreign program; after a successful
-// one, the place belongs to the attachment.
+// one, the place belongs to the attachment. A takeover brings no maps: to keep the foreign program's, pass them to
+// [Attachment.ApplyWith].
 type Point interface {
 	fmt.Stringer
 	takeover() ebpf.ProgramID
