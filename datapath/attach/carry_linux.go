@@ -100,6 +100,7 @@ type inheritedData struct {
 	kept      map[string]bool      // the maps that both generations share
 	handovers []*mapstate.Handover // one for each object
 	refMaps   map[string]*refMap   // the old maps whose values refer to programs or maps
+	lostPins  map[string]string    // the paths of the maps that are pinned by name, but inherited from an orphan
 }
 
 // carryData returns the maps for a collection that is about to be loaded. g may be nil.
@@ -109,6 +110,7 @@ func (g *Generation) carryData(spec *ebpf.CollectionSpec, next manifest, o LoadO
 		return data, nil
 	}
 
+	data.lostPins = g.lostPins(spec, o.Collection.Maps.PinPath)
 	objects := next.objects()
 	keys := predecessors(g.manifest.objects(), objects)
 	var errs []error
@@ -140,8 +142,10 @@ func (data *inheritedData) carryObject(spec *ebpf.CollectionSpec, next manifest,
 		},
 	}
 	for name, key := range object.keys {
-		if m := spec.Maps[key]; m.Pinning == ebpf.PinNone && !mapstate.Constant(m.Name) &&
-			!slices.Contains(o.Fresh, key) && o.Collection.MapReplacements[key] == nil {
+		m := spec.Maps[key]
+		fromPin := m.Pinning != ebpf.PinNone && data.lostPins[key] == ""
+		upToLoader := fromPin || o.Collection.MapReplacements[key] != nil
+		if !upToLoader && !mapstate.Constant(m.Name) && !slices.Contains(o.Fresh, key) {
 			target.Keys[name] = key
 		}
 	}

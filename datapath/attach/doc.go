@@ -89,6 +89,8 @@
 //   - Maps pinned by name or given in MapReplacements are up to the loader, and their pins outlive the attachment. Load
 //     refuses such a PROG_ARRAY with initial programs, which would run before the activation; fill it through
 //     [TailCall] points. The rule for timers applies to pinned maps, too.
+//   - If a map's pin by name was lost along with the attachment's pins, ApplyWith inherits the map from the running
+//     programs by the rules above, and pins it again.
 //
 // Layouts are compared by BTF: the names, offsets, sizes and signs of fields count, but the names of types don't.
 // Without BTF, only sizes count. LoadOptions.Migrate converts or discards a refused map, once, in Load.

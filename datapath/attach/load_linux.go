@@ -70,6 +70,9 @@ func (a *Attachment) load(plan *datapath.Plan, o LoadOptions, points Points) (*G
 		err = inherited.migrate(o)
 	}
 	if err == nil {
+		err = inherited.restorePins()
+	}
+	if err == nil {
 		err = os.Mkdir(g.path(), 0o700)
 	}
 	if err != nil {
