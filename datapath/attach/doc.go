@@ -35,7 +35,9 @@
 //
 // An XDP link keeps the attach type of its first program, and SEC("xdp") means none before cilium/ebpf 0.21 and XDP
 // since. A new generation therefore gets the type of the active one. If a foreign link refuses a takeover, Apply loads
-// the plan again with the other type; after a refused Activate, the next Load does.
+// the plan again with the other type; after a refused Activate, the next Load does. A PROG_ARRAY keeps its first
+// program's type too, so with a pinned or shared one, ApplyWith finds the old program's type before it loads. If that
+// program is gone and the array is not, set the AttachType in your spec, or remove the array's pin.
 //
 // An interface is identified by its index and the cookie of its network namespace, which an attachment doesn't keep
 // alive. If a point disappears, its interface moves to another namespace, or another tool detaches the program, Status

@@ -33,20 +33,22 @@ func (a *Attachment) Load(plan *datapath.Plan, o LoadOptions) (g *Generation, er
 	return g, err
 }
 
-// load implements Load. It needs the points only to find an orphan whose maps it can inherit.
+// load implements Load. The points, which may be nil, lead it to an orphan's maps and to the XDP attach type.
 func (a *Attachment) load(plan *datapath.Plan, o LoadOptions, points Points) (*Generation, error) {
 	if plan == nil {
 		return nil, errors.New("the plan is nil: pass the result of datapath.NewPlan")
 	}
 
 	spec := plan.Build()
-	a.fitXDP(spec)
 	if err := o.check(spec); err != nil {
 		return nil, err
 	}
 
+	predecessor := a.predecessor(points)
+	a.fitXDP(spec, o, points, predecessor)
+
 	m := manifest{Version: manifestVersion, Dir: a.dir, Maps: describeMaps(plan, spec), Hooks: plan.Hooks()}
-	inherited, err := a.predecessor(points).carryData(spec, m, o)
+	inherited, err := predecessor.carryData(spec, m, o)
 	if err != nil {
 		return nil, err
 	}
@@ -151,6 +153,15 @@ func (o LoadOptions) checkForDefaultLoader(spec *ebpf.CollectionSpec) error {
 func (o LoadOptions) isSharedArray(name string, m *ebpf.MapSpec) bool {
 	shared := m.Pinning == ebpf.PinByName || o.Collection.MapReplacements[name] != nil
 	return shared && m.Type == ebpf.ProgramArray
+}
+
+func (o LoadOptions) hasSharedArray(spec *ebpf.CollectionSpec) bool {
+	for name, m := range spec.Maps {
+		if o.isSharedArray(name, m) {
+			return true
+		}
+	}
+	return false
 }
 
 // load gives the loader clones of the inherited maps, which it may keep.
