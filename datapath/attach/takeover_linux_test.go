@@ -93,6 +93,14 @@ func (old *oldRelease) replace(t *testing.T, w *wire, k kind) {
 	require.NoError(t, l.Update(old.program))
 }
 
+// takeLinks moves the pin of the link, if the attachment "a" has one, to where the old release looks for it.
+func (old *oldRelease) takeLinks(t *testing.T, w *wire) {
+	links := w.Root + "/a/links/"
+	for _, pin := range files(t, links) {
+		require.NoError(t, os.Rename(links+pin, old.linkPin))
+	}
+}
+
 // requireDetaches checks that nothing keeps a program attached once the old release lets go of it.
 func (old *oldRelease) requireDetaches(t *testing.T, w *wire, k kind) {
 	if k == clsact {
@@ -146,6 +154,7 @@ func roundTrip(t *testing.T, w *wire, k kind, pinning ebpf.PinType) {
 	f.check(t)
 
 	require.NoError(t, a.Close())
+	old.takeLinks(t, w)
 	require.NoError(t, os.RemoveAll(w.Root+"/a"))
 	f.check(t)
 
@@ -194,12 +203,32 @@ func TestOwnLinkGoesBackToTheOldRelease(t *testing.T) {
 
 		c := must(ebpf.NewCollectionWithOptions(spec, o.Collection))(t)
 		defer c.Close()
-		old, links := &oldRelease{Collection: c, program: c.Programs[k.String()], linkPin: w.Root + "-link"}, w.Root+"/a/links/"
-		require.NoError(t, os.Rename(links+files(t, links)[0], old.linkPin))
+		old := &oldRelease{Collection: c, program: c.Programs[k.String()], linkPin: w.Root + "-link"}
+		old.takeLinks(t, w)
 		require.NoError(t, os.RemoveAll(w.Root+"/a"))
 		f.check(t)
 
 		old.replace(t, w, k)
+		f.check(t)
+		f.stop()
+		old.requireDetaches(t, w, k)
+	})
+}
+
+// Programs with tail calls need the attachment's directory until the old release has replaced them.
+func TestGoBackWithTailCalls(t *testing.T) {
+	t.Parallel()
+	eachKind(t, []kind{clsact, xdp}, func(t *testing.T, w *wire, k kind) {
+		old, a := startOldRelease(t, w, k, firewall(k)), w.open(t, "a")
+		f := w.trickle(t, k)
+		must(a.Apply(must(design{Kinds: []kind{k}, TailCalls: true}.plan())(t), w.takeOver(t, k)))(t)
+		require.NoError(t, a.Close())
+
+		old.takeLinks(t, w)
+		f.check(t)
+		old.replace(t, w, k)
+		f.check(t)
+		require.NoError(t, os.RemoveAll(w.Root+"/a"))
 		f.check(t)
 		f.stop()
 		old.requireDetaches(t, w, k)
