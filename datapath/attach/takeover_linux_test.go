@@ -68,7 +68,9 @@ func startOldRelease(t *testing.T, w *wire, k kind, spec *ebpf.CollectionSpec) *
 		case tcx:
 			l, err = link.AttachTCX(link.TCXOptions{Interface: w.Index, Program: old.program, Attach: ebpf.AttachTCXIngress})
 		case cgroup:
-			l, err = link.AttachCgroup(link.CgroupOptions{Path: w.Cgroup, Program: old.program, Attach: ebpf.AttachCGroupInetEgress})
+			l, err = link.AttachCgroup(link.CgroupOptions{
+				Path: w.Cgroup, Program: old.program, Attach: ebpf.AttachCGroupInetEgress,
+			})
 		default:
 			l, err = link.AttachXDP(link.XDPOptions{Interface: w.Index, Program: old.program})
 		}
