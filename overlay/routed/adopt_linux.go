@@ -1,6 +1,7 @@
 package routed
 
 import (
+	"bytes"
 	"fmt"
 
 	"github.com/vishvananda/netlink"
@@ -15,7 +16,7 @@ func (c Config) checkAdoption(link, want netlink.Link) error {
 	switch {
 	case c.Adopt == nil:
 	case link.Attrs().Alias != "":
-		o.Reason += fmt.Sprintf(", and has the alias %q", link.Attrs().Alias)
+		o = hostnet.AliasTaken(link.Attrs().Name, link.Type(), link.Attrs().Alias)
 	case !c.Adopt(link):
 		o.Reason += ", and Config.Adopt has declined it"
 	default:
@@ -27,6 +28,19 @@ func (c Config) checkAdoption(link, want netlink.Link) error {
 		o.Fix = "let Config.Device return the link's settings, or remove the link"
 	}
 	return o.Finding()
+}
+
+// explainCollision returns the error for a new VXLAN device that the kernel has refused as a duplicate. It names the
+// device that has the same VNI and port.
+func (c Config) explainCollision(conn *hostnet.Conn, want *netlink.Vxlan, cause error) error {
+	links, _ := conn.Links() // without them, the cause has to do
+	for _, l := range links {
+		if v, ok := l.(*netlink.Vxlan); ok && v.VxlanId == want.VxlanId && v.Port == want.Port {
+			adoptable := c.Adopt != nil && bytes.Equal(v.HardwareAddr, want.HardwareAddr)
+			return hostnet.Wrap(hostnet.VNITaken(v.Name, v.VxlanId, v.Port, adoptable).Finding(), cause)
+		}
+	}
+	return cause
 }
 
 // wireDifference names a setting in which the packets of the two links would differ, or returns "". Such a link would

@@ -145,6 +145,16 @@ func TestWithoutAdoptAMaskedAddressIsReplaced(t *testing.T) {
 	require.Equal(t, "10.1.1.0/32 fd00:1::/128", h.addresses())
 }
 
+func TestADeviceWithAnotherNameIsNamed(t *testing.T) {
+	h := newHost(t)
+	h.ip("link add old0 address " + overlay.TunnelMAC("1").String() + " type vxlan id 7 dstport 4790")
+	engine, _ := h.run(vxlanWith(t, adoptAny))
+
+	found := h.refusal(engine)
+	assert.Equal(t, "vni-taken", found.Code)
+	assert.Contains(t, found.Fix, "the device name old0")
+}
+
 func TestALinkThatIsNotAdoptedStays(t *testing.T) {
 	const usual = "vxlan id 7 dstport 4790"
 	for _, k := range []struct {

@@ -111,6 +111,14 @@ func TestALocalNodeWithoutAUsablePrefixIsRefused(t *testing.T) {
 	}
 }
 
+func TestALocalNodeWithoutAMACIsRefused(t *testing.T) {
+	b, err := newVXLAN(7)
+	require.NoError(t, err)
+	bad := topology()
+	bad.Self.MAC = overlay.MAC{}
+	require.ErrorContains(t, b.SetTopology(bad), "MAC address 00:00:00:00:00:00")
+}
+
 func TestFaultsOfAHandBuiltTopologyAreProblems(t *testing.T) {
 	good := topology(member(2), member(3))
 	unmasked := []netip.Prefix{netip.MustParsePrefix("172.31.0.3/16")}
@@ -121,6 +129,8 @@ func TestFaultsOfAHandBuiltTopologyAreProblems(t *testing.T) {
 		"pod-cidr-overlap node3 10.1.1.0/24":                func(p *overlay.Peer) { p.PodCIDRs = good.Self.PodCIDRs },
 		"mac-collision node3 " + good.Self.MAC.String():     func(p *overlay.Peer) { p.MAC = good.Self.MAC },
 		"mac-collision node3 " + good.Peers[0].MAC.String(): func(p *overlay.Peer) { p.MAC = good.Peers[0].MAC },
+
+		"bad-mac node3 10.1.3.0/24": func(p *overlay.Peer) { p.MAC, p.PodCIDRs = overlay.MAC{}, p.PodCIDRs[:1] },
 	} {
 		b, err := newVXLAN(7)
 		require.NoError(t, err)

@@ -37,9 +37,10 @@ type Config struct {
 	// Adopt reports whether an existing link is your tunnel device, such as the one that your last release created. It is
 	// asked about a link that has the device's name and no alias; nil: the backend refuses such a link.
 	//
-	// The backend marks the link and keeps it, with its index, its traffic and its routes in other tables. It sets only
-	// the MAC address and the MTU, so the link must have the other settings that Device returns: they apply after the
-	// next reboot. See the package comment for the link's addresses and entries.
+	// The backend marks the link and keeps it, with its index, its traffic and its routes in other tables. It refuses a
+	// link of another kind than Device returns, and a VXLAN link with another VxlanId, Port, GBP or FlowBased. It sets
+	// the MAC address and the MTU. Any other setting stays until the device is next created, so let Device return it too.
+	// See the package comment for the link's addresses and entries.
 	Adopt func(netlink.Link) bool
 	// MTU is the MTU of the device and the largest MTU of pods, in bytes. By default it follows the link with the node's
 	// address, less the overhead. A value that is too large for that link is refused.
@@ -97,6 +98,12 @@ func (c Config) checkDevice(link netlink.Link) error {
 	if kind := link.Type(); kind != c.Description.DeviceKind && !strings.HasPrefix(kind, "ip6") {
 		return fmt.Errorf("Description.DeviceKind=%q: Device returned the kind %q; set it to that kind",
 			c.Description.DeviceKind, kind)
+	}
+
+	v, isVXLAN := link.(*netlink.Vxlan)
+	if isVXLAN && len(v.HardwareAddr) == len(overlay.MAC{}) && !hostnet.Unicast(overlay.MAC(v.HardwareAddr)) {
+		return fmt.Errorf("function Device returned the MAC address %v, which is not a unicast address; "+
+			"if it is the local node's, set that Peer's MAC", v.HardwareAddr)
 	}
 	return nil
 }

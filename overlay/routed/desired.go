@@ -53,9 +53,14 @@ func (c Config) desiredState(self overlay.Peer, peers []overlay.Peer) desired {
 
 			d.routes[cidr] = route{via: via, src: src}
 			d.hops[cidr] = hop{route: d.routes[cidr], node: p.Name}
-			if mac != (overlay.MAC{}) {
+			switch {
+			case mac != overlay.MAC{}:
 				d.neighbors[hostnet.IPOf(via)] = hostnet.Neighbor{MAC: mac}
 				d.fdb[hostnet.FDBKey{MAC: mac}] = hostnet.FDBEntry{Dst: hostnet.IPOf(p.Underlay)}
+			case p.MAC == overlay.MAC{} && c.Description.DeviceKind == "vxlan":
+				// The route stays, because a device that floods can resolve the gateway.
+				d.unusable = append(d.unusable, problem(p.Name, overlay.BadMAC, cidr,
+					"the node has no MAC address, so the tunnel gets no entries for it; set the Peer's MAC"))
 			}
 		}
 	}

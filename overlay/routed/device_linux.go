@@ -168,7 +168,11 @@ func (b *backend) create(conn *hostnet.Conn, link netlink.Link, name, alias stri
 		}
 	}
 
-	if err := conn.AddLink(link); err != nil {
+	err := conn.AddLink(link)
+	if v, isVXLAN := link.(*netlink.Vxlan); isVXLAN && errors.Is(err, nl.ErrExists) {
+		return b.config.explainCollision(conn, v, err)
+	}
+	if err != nil {
 		return err
 	}
 

@@ -8,9 +8,6 @@ import (
 	"slices"
 	"sync"
 
-	"github.com/vishvananda/netlink"
-
-	"github.com/cnikit/cnikit/internal/codes"
 	"github.com/cnikit/cnikit/internal/kernel/nl"
 	"github.com/cnikit/cnikit/internal/wait"
 	"github.com/cnikit/cnikit/overlay/internal/hostnet"
@@ -226,7 +223,7 @@ func (k *kernel) checkCollisions(conn netConn) error {
 		case l.Attrs().Name == c.Device:
 			errs = append(errs, k.nameTaken(l))
 		case samePort && v.VxlanId == c.VNI:
-			errs = append(errs, vniTaken(v))
+			errs = append(errs, k.vniTaken(v))
 		case listens && (v.FlowBased || v.GBP):
 			errs = append(errs, portTaken(c.Port, "the device "+v.Name))
 		}
@@ -240,14 +237,6 @@ func (k *kernel) checkCollisions(conn netConn) error {
 		errs = append(errs, portTaken(c.Port, "a program on this node"))
 	}
 	return errors.Join(errs...)
-}
-
-func vniTaken(by *netlink.Vxlan) error {
-	return obstacleError(hostnet.Obstacle{
-		Code: codes.VNITaken, Subject: by.Name, Key: "vni", Value: by.VxlanId,
-		Reason: fmt.Sprintf("another program's device %s already uses this VNI on port %d", by.Name, by.Port),
-		Fix:    "remove that device, or use another VNI or port on all nodes",
-	})
 }
 
 func portTaken(port int, by string) error {

@@ -249,7 +249,7 @@ func (s devices) removeCollidingLink(conn netConn, name string, want device, cau
 		if sameName {
 			return s.kernel.nameTaken(l)
 		}
-		return vniTaken(v)
+		return s.kernel.vniTaken(v)
 	}
 	return cause
 }

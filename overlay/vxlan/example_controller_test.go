@@ -2,11 +2,13 @@ package vxlan_test
 
 import (
 	"context"
+	"fmt"
 	"log/slog"
 	"time"
 
 	"github.com/cnikit/cnikit/overlay"
 	"github.com/cnikit/cnikit/overlay/vxlan"
+	"github.com/cnikit/cnikit/reconcile"
 )
 
 // routeProtocol marks the backend's routes. No other program on the nodes uses it.
@@ -56,6 +58,9 @@ func (c *controller) Reconcile(ctx context.Context) error {
 	}
 	c.agent.Tracker.Replace(nodes)
 
+	if topology, _ := c.agent.Tracker.Summary(); topology.Self == nil {
+		return fmt.Errorf("this node cannot join the network: %v", topology.Problems)
+	}
 	return converge(ctx, c.agent)
 }
 
@@ -82,7 +87,10 @@ func Example_controller() {
 		}, nil
 	}
 
-	options := overlay.RunOptions{Tracker: overlay.TrackerOptions{Local: overlay.Local{NodeName: "a"}}}
+	options := overlay.RunOptions{
+		Tracker: overlay.TrackerOptions{Local: overlay.Local{NodeName: "a"}},
+		Engine:  reconcile.Options{Log: slog.Default()},
+	}
 	c, err := newController(options, list)
 	if err != nil {
 		panic(err)

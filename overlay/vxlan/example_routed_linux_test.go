@@ -17,28 +17,34 @@ import (
 // This file ports a network that package vxlan doesn't fit: its device has GBP, its nodes have their own tunnel IPs,
 // and it sends some traffic to exit nodes through routing tables of their own.
 
-const exitDevice = "exit0"
+// These are the settings of the last release's device.
+const (
+	exitDevice = "exit0"
+	exitVNI    = 77
+	exitPort   = 7790
+	exitMTU    = 1400
+)
 
 // newExitBackend describes the device as the last release created it.
 func newExitBackend() (overlay.Backend, error) {
 	return routed.New(routed.Config{
-		Name: "exit", RouteProtocol: routeProtocol, Overhead: 50, MTU: 1400,
+		Name: "exit", RouteProtocol: routeProtocol, Overhead: 50, MTU: exitMTU,
 		Description: overlay.Description{
-			Device: exitDevice, DeviceKind: "vxlan", Packets: overlay.Packets{Port: 7790, VNI: 77},
+			Device: exitDevice, DeviceKind: "vxlan", Packets: overlay.Packets{Port: exitPort, VNI: exitVNI},
 		},
 		Device: func(self overlay.Peer) netlink.Link {
 			return &netlink.Vxlan{
 				LinkAttrs: netlink.LinkAttrs{HardwareAddr: self.MAC.HardwareAddr()},
-				VxlanId:   77, Port: 7790, GBP: true, SrcAddr: self.Underlay.AsSlice(),
+				VxlanId:   exitVNI, Port: exitPort, GBP: true, SrcAddr: self.Underlay.AsSlice(),
 			}
 		},
 		Adopt: func(link netlink.Link) bool {
 			old, ok := link.(*netlink.Vxlan)
-			return ok && old.VxlanId == 77
+			return ok && old.VxlanId == exitVNI
 		},
 		NextHop: func(peer overlay.Peer, cidr netip.Prefix) (netip.Addr, overlay.MAC, error) {
 			sameFamily := func(p netip.Prefix) bool { return p.Addr().Is4() == cidr.Addr().Is4() }
-			tunnelIP := peer.PodCIDRs[slices.IndexFunc(peer.PodCIDRs, sameFamily)] // these are listed first
+			tunnelIP := peer.PodCIDRs[slices.IndexFunc(peer.PodCIDRs, sameFamily)] // topologyOf lists those first
 			return tunnelIP.Addr(), peer.MAC, nil
 		},
 	})

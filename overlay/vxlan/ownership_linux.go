@@ -78,13 +78,23 @@ func (k *kernel) nameTaken(l netlink.Link) error {
 	switch v, isVXLAN := l.(*netlink.Vxlan); {
 	case !isVXLAN || own == overlay.MAC{}:
 	case v.Alias != "":
-		o.Reason += fmt.Sprintf(", and has the alias %q", v.Alias)
+		o = hostnet.AliasTaken(v.Name, v.Type(), v.Alias)
 	case macOf(v.HardwareAddr) != own:
 		o.Reason += fmt.Sprintf(", and has the MAC address %v instead of this node's %v", v.HardwareAddr, own)
+		o.Fix = "if it is yours, give the node that MAC address to take it over; otherwise " + o.Fix
 	default:
 		o.Reason = "cannot take over the vxlan link with this name, because it has " +
 			strings.Join(k.takeoverConflicts(v), ", ")
-		o.Fix = "configure the link's VNI and port, use package overlay/routed to keep other settings, or remove the link"
+		o.Fix = "use package overlay/routed, which can keep that, or remove the link"
+		if v.Name == k.config.Device && tunnelOf(v) != k.config.tunnel() && !v.FlowBased {
+			o.Fix = fmt.Sprintf("configure VNI %d and port %d, or remove the link", v.VxlanId, v.Port)
+		}
 	}
 	return obstacleError(o)
+}
+
+// vniTaken returns the error for a foreign device with our VNI and port.
+func (k *kernel) vniTaken(v *netlink.Vxlan) error {
+	hasOwnMAC := macOf(v.HardwareAddr) == k.pods.Self().MAC
+	return obstacleError(hostnet.VNITaken(v.Name, v.VxlanId, v.Port, hasOwnMAC))
 }

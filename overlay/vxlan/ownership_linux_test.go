@@ -102,6 +102,22 @@ func TestADeviceThatCannotBeKeptStaysUnchanged(t *testing.T) {
 	}
 }
 
+func TestARefusalSaysHowToTakeTheDeviceOver(t *testing.T) {
+	for fix, config := range map[string]vxlan.Config{
+		"configure VNI 5000 and port 4789":         {Port: 8472},
+		"configure the device name cnikit.5000 to": {Device: "other"},
+	} {
+		f := newFabric(t, 1, ownMAC)
+		n := f.nodes[0]
+		n.addUnmarked("id 5000 dstport 4789 local 192.0.2.1 dev eth0")
+
+		n.start(config)
+		f.setNodes(n)
+		refusal, _ := n.refusal()
+		assert.Contains(t, refusal.Fix, fix)
+	}
+}
+
 func TestAnUnmarkedDeviceWithTheDerivedMACIsRecreated(t *testing.T) {
 	for name, options := range map[string][]func(*node){"usually": nil, "if the node now has its own MAC": {ownMAC}} {
 		t.Run(name, func(t *testing.T) {

@@ -209,13 +209,18 @@ func (p project) exercise(f *fabric, flows func() (lossless []func())) []*releas
 	rollBack(releases[0])
 	rollBack(upgrade(first)) // with the routes of both releases
 
-	first.Run(fmt.Sprintf("ip -4 route flush proto %d; ip -6 route flush proto %[1]d", routeProtocol))
+	flushRoutes(first)
 	allReach(f.nodes...)
 
 	for _, check := range slices.Concat(lossless, unchanged) {
 		check()
 	}
 	return releases
+}
+
+// flushRoutes is the last step of a rollback.
+func flushRoutes(n *node) {
+	n.Run(fmt.Sprintf("ip -4 route flush proto %d; ip -6 route flush proto %[1]d", routeProtocol))
 }
 
 // tunnelState returns a node's routes, and the entries of its device.
@@ -289,15 +294,27 @@ func TestPortToRouted(t *testing.T) {
 		return lossless
 	})
 
-	// The new release's own device has what the old one had.
 	n := f.nodes[1]
+	releases[1].reconcile(p.records(f.nodes[:2]))
+	assert.NotRegexp(t, `table 702|10.244.3|172\.31\.0\.3|fd00:77::3|00:00:03`, p.tunnelState(n), "node3 has left")
+
+	// After a reboot, the new release's own device has what the old one had.
 	n.IP("link del " + exitDevice)
 	releases[1].reconcile(p.records(f.nodes))
 	n.Reach(outside...)
 	allReach(f.nodes...)
 
-	releases[1].reconcile(p.records(f.nodes[:2]))
-	assert.NotRegexp(t, `table 702|10.244.3|172\.31\.0\.3|fd00:77::3|00:00:03`, p.tunnelState(n), "node3 has left")
+	// That device lacks the tunnel's IPv6 subnet, which the old release doesn't restore.
+	lossless := []func(){echoAt(n, n.Host, p.exit.Host, outside), echo(n, f.nodes[0])}
+	releases[1].stop()
+	p.startOld(n, f.nodes)
+	n.IP("route replace fd00:77::/64 dev " + exitDevice)
+	flushRoutes(n)
+	p.startOld(n, f.nodes)
+	n.Reach(outside...)
+	for _, check := range lossless {
+		check()
+	}
 }
 
 func tunnelIPsOf(n *node) []netip.Prefix {

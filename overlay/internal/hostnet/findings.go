@@ -90,6 +90,28 @@ func NameTaken(name, kind string) Obstacle {
 	}
 }
 
+// AliasTaken is like [NameTaken] for a link that the backend could take over if it had no alias.
+func AliasTaken(name, kind, alias string) Obstacle {
+	o := NameTaken(name, kind)
+	o.Reason += fmt.Sprintf(", and has the alias %q", alias)
+	o.Fix = fmt.Sprintf(`if it is yours, run "ip link set %s alias ''" to have it taken over; otherwise %s`, name, o.Fix)
+	return o
+}
+
+// VNITaken reports that a foreign VXLAN device has the tunnel's VNI and port. If that has the node's MAC address, the
+// caller probably meant to take it over.
+func VNITaken(device string, vni, port int, hasOwnMAC bool) Obstacle {
+	o := Obstacle{
+		Code: codes.VNITaken, Subject: device, Key: "vni", Value: vni,
+		Reason: fmt.Sprintf("another program's device %s already uses this VNI on port %d", device, port),
+		Fix:    "remove that device, or use another VNI or port on all nodes",
+	}
+	if hasOwnMAC {
+		o.Fix = fmt.Sprintf("if it is yours, configure the device name %s to take it over; otherwise %s", device, o.Fix)
+	}
+	return o
+}
+
 // PortTaken reports another user of the tunnel's UDP port.
 func PortTaken(port int, user, fix string) Obstacle {
 	return Obstacle{
