@@ -5,12 +5,14 @@ import (
 	"errors"
 	"os"
 	"path/filepath"
+	"strings"
 	"testing"
 
 	"github.com/stretchr/testify/assert"
 	"github.com/stretchr/testify/require"
 
 	"github.com/cnikit/cnikit/cni"
+	"github.com/cnikit/cnikit/internal/callbacks"
 	"github.com/cnikit/cnikit/internal/kernel/netns"
 	"github.com/cnikit/cnikit/internal/names"
 	"github.com/cnikit/cnikit/internal/test/testenv"
@@ -68,6 +70,42 @@ func TestNetNSOfDelegateDel(t *testing.T) {
 		assert.Equal(t, []string{"DEL inner"}, s.calls)
 		assert.Empty(t, s.last.NetNS)
 	})
+}
+
+// invoke.DelegateDel passes the process's environment to its delegate.
+func TestEnvironmentOfAnExecutablesDel(t *testing.T) {
+	dir := t.TempDir()
+	file, missing := filepath.Join(dir, "file"), filepath.Join(dir, "missing")
+	require.NoError(t, os.WriteFile(file, nil, 0o600))
+
+	for name, c := range map[string]struct {
+		path, want        string
+		allowHost, daemon bool
+	}{
+		"the host's":                      {path: ownNetNS},
+		"a plain file":                    {path: file},
+		"a missing path":                  {path: missing, want: missing},
+		"the host's, with AllowHostNetNS": {path: ownNetNS, allowHost: true, want: ownNetNS},
+		"in a process that serves others": {path: ownNetNS, daemon: true, want: ownNetNS},
+	} {
+		t.Run(name, func(t *testing.T) {
+			t.Setenv("CNI_NETNS", c.path)
+			got := "no call"
+			p, _ := metaPlugin(t, c.allowHost)
+			p.Del = func(context.Context, *request) error {
+				got = os.Getenv("CNI_NETNS")
+				return nil
+			}
+
+			ctx := t.Context()
+			if !c.daemon {
+				ctx = callbacks.WithHistory(ctx) // as in cni.Main
+			}
+			process := cni.Process{Env: environment("DEL", "CNI_NETNS="+c.path), Stdin: strings.NewReader(network("1.1.0"))}
+			require.Zero(t, process.Run(ctx, p.Handler()))
+			assert.Equal(t, c.want, got)
+		})
+	}
 }
 
 func TestDelegateDelGetsTheContainersNetNS(t *testing.T) {

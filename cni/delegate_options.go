@@ -2,8 +2,10 @@ package cni
 
 import (
 	"cmp"
+	"context"
 	"encoding/json"
 	"fmt"
+	"os"
 	"slices"
 	"strings"
 
@@ -93,6 +95,20 @@ func (r *Request[C]) netnsForDel() (string, error) {
 		return "", nil
 	}
 	return path, nil
+}
+
+// guardEnvironment gives an executable's own CNI_NETNS the value for a delegate's DEL. A DEL that was converted from
+// skel may still call invoke.DelegateDel, which passes the environment on.
+func (r *Request[C]) guardEnvironment(ctx context.Context) error {
+	if !r.NetNS.Gone || !callbacks.HistoryOf(ctx).Executable {
+		return nil
+	}
+
+	path, err := r.netnsForDel()
+	if err != nil || path == r.inv.NetNS {
+		return err
+	}
+	return os.Setenv("CNI_NETNS", path)
 }
 
 // rejectOption records the first invalid option. An empty fault means that the option is valid.
