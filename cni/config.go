@@ -15,6 +15,8 @@ import (
 	"strings"
 	"time"
 
+	"github.com/containernetworking/cni/pkg/types"
+
 	"github.com/cnikit/cnikit/internal/document"
 	"github.com/cnikit/cnikit/internal/names"
 	"github.com/cnikit/cnikit/internal/ordered"
@@ -265,6 +267,12 @@ func (e *FieldError) Error() string {
 		s += "; " + e.Fix
 	}
 	return s
+}
+
+// As lets [errors.As] find a [*types.Error], as [Error.As] does.
+func (e *FieldError) As(target any) bool {
+	_, ok := target.(**types.Error)
+	return ok && AsError(e).As(target)
 }
 
 // findFault finds the member that makes the configuration fail to decode.

@@ -52,6 +52,10 @@ func TestErrorAsTypesError(t *testing.T) {
 		"itself":  {ours, types.NewError(51, "m", "d")},
 		"wrapped": {fmt.Errorf("x: %w", ours), types.NewError(51, "m", "d")},
 		"joined":  {errors.Join(errors.New("x"), ours), types.NewError(51, "m", "d")},
+		"a FieldError": {
+			fmt.Errorf("x: %w", &FieldError{Key: "k", Value: 1, Reason: "r", Unsupported: true}),
+			types.NewError(2, "k=1: r", ""),
+		},
 		"around one with another code": {
 			Errorf(CodeNotAvailable, "x: %w", types.NewError(11, "m", "")), types.NewError(50, "x: m", ""),
 		},

@@ -7,6 +7,8 @@ import (
 	"strings"
 	"syscall"
 
+	"github.com/containernetworking/cni/pkg/types"
+
 	"github.com/cnikit/cnikit/cni"
 )
 
@@ -57,6 +59,20 @@ func (e *PluginError) Error() string {
 }
 
 func (e *PluginError) Unwrap() error { return e.Err }
+
+// As lets [errors.As] find a [*types.Error] with Code even if the plugin has reported none, as after a timeout.
+func (e *PluginError) As(target any) bool {
+	theirs, ok := target.(**types.Error)
+	hasCode := e.Code != 0 && e.Code != cni.CodeInternal
+	if !ok || !hasCode {
+		return false
+	}
+
+	if !errors.As(e.Err, theirs) {
+		*theirs = types.NewError(uint(e.Code), e.Error(), "")
+	}
+	return true
+}
 
 // RollbackError reports an ADD that failed and could not be undone completely: resources may remain until a DEL of the
 // attachment succeeds. If the rollback succeeds, the ADD returns only its first error.
