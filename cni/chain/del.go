@@ -24,9 +24,10 @@ import (
 //
 // A missing or damaged cache file is not an error; the plugins of l then get no result.
 //
-// Omitted parameters come from the cache, except a NetNS that could mislead the plugins: a path below /proc, one that
-// another cached container has too, a plain file, or a namespace that is evidently not the container's. Otherwise the
-// path is passed even if it leads nowhere, because some plugins reset their device only if they get one.
+// Omitted parameters come from the cache, except a NetNS that could mislead the plugins: a path below /proc, a plain
+// file, a namespace that is evidently not the container's, or a path that another cached container has too, unless it
+// evidently is this one's. Otherwise the path is passed even if it leads nowhere, because some plugins reset their
+// device only if they get one.
 func (r Runner) Del(ctx context.Context, l *List, a Attachment) error {
 	c, err := newCall(l, a)
 	if err != nil {
@@ -37,7 +38,7 @@ func (r Runner) Del(ctx context.Context, l *List, a Attachment) error {
 	return x.runLocked(ctx, cni.CommandDel, func(ctx context.Context) error {
 		cached := x.cachedAdd()
 		x.call = x.call.fillFromCache(cached)
-		if c.netns == "" && (x.pathMayBeReused() || cached.pathReplaced()) {
+		if c.netns == "" && (x.pathMayBeReused(cached) || cached.pathReplaced()) {
 			x.call.netns = ""
 		}
 		return x.del(ctx, cached)
@@ -46,7 +47,7 @@ func (r Runner) Del(ctx context.Context, l *List, a Attachment) error {
 
 // pathMayBeReused reports whether the cached path may now lead to the namespace of another container.
 // It returns true if the cache cannot be read.
-func (x run) pathMayBeReused() bool {
+func (x run) pathMayBeReused(cached *record) bool {
 	if x.call.netns == "" {
 		return false
 	}
@@ -56,7 +57,7 @@ func (x run) pathMayBeReused() bool {
 		x.Log.Warn("deleting without the namespace", "attachment", x.call, "error", err)
 		return true
 	}
-	return pathUsersOf(entries).mayBeReused(x.call.netns)
+	return pathUsersOf(entries).mayBeReused(cached)
 }
 
 // pathReplaced reports whether something else has taken the place of the container's namespace at the cached path.
@@ -210,11 +211,16 @@ func pathUsersOf(entries []entry) pathUsers {
 	return held
 }
 
-// mayBeReused reports whether path may now lead to another container's namespace, as under /proc, where PIDs are
-// reused. A DEL there could affect that container. Omitting the path is safe, because DEL must work without it.
-func (h pathUsers) mayBeReused(path string) bool {
-	if path == os.DevNull { // containers without a namespace share it
+// mayBeReused reports whether a record's path may now lead to another container's namespace, as under /proc, where PIDs
+// are reused. A DEL there could affect that container. Omitting the path is safe, because DEL must work without it.
+func (h pathUsers) mayBeReused(r *record) bool {
+	if r == nil || r.NetNS == os.DevNull { // containers without a namespace share that path
 		return false
 	}
-	return strings.HasPrefix(path, "/proc/") || len(h[path]) > 1
+	if strings.HasPrefix(r.NetNS, "/proc/") {
+		return true
+	}
+
+	// The other record may be a dead container's. Without the path, this one would keep its interface but lose its lease.
+	return len(h[r.NetNS]) > 1 && !r.hostRefs().pathConfirmed()
 }

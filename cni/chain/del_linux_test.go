@@ -198,6 +198,42 @@ func TestCachedPathByInterface(t *testing.T) {
 	}
 }
 
+func TestCachedPathThatADeadContainerHadToo(t *testing.T) {
+	testenv.Root(t)
+	testenv.Since(t, 5, 14, "SO_NETNS_COOKIE")
+	path := filepath.Join(t.TempDir(), "shared")
+	mountNamespace(t, path)
+	k, l := attachedAt(t, path, wholeResult)
+
+	mountNamespace(t, path)
+	_, err := k.Add(t.Context(), l, Attachment{ContainerID: "c2", NetNS: path, IfName: "eth0"})
+	require.NoError(t, err)
+	k.forget()
+
+	require.NoError(t, k.Del(t.Context(), l, Attachment{ContainerID: "c2", IfName: "eth0"}))
+	require.NoError(t, k.Del(t.Context(), l, Attachment{ContainerID: "c1", IfName: "eth0"}))
+	calls := k.seen()
+	assert.Equal(t, path, calls[0].Inv.NetNS, "the live container")
+	assert.Empty(t, calls[1].Inv.NetNS, "the dead one")
+}
+
+func TestCachedPathThatLeadsToTheHost(t *testing.T) {
+	testenv.Root(t)
+	testenv.Kernel(t, testenv.Veth)
+	path := filepath.Join(t.TempDir(), "c1")
+	mountNamespace(t, path, otherMAC) // without an IP
+	k, l := attachedAt(t, path, wholeResult)
+	k.changeRecord(func(r *record) { r.Identity = nil })
+
+	host, err := netns.Open(path)
+	require.NoError(t, err)
+	defer host.Close()
+	require.NoError(t, host.Do(func() error {
+		return k.Del(t.Context(), l, Attachment{ContainerID: "c1", IfName: "eth0"})
+	}))
+	assert.Empty(t, k.seen()[0].Inv.NetNS)
+}
+
 func TestCachedPathThatWeCannotEnter(t *testing.T) {
 	if !testenv.OwnUser(t) {
 		return

@@ -173,13 +173,42 @@ func (f hostRefs) pathReplaced() bool {
 		return !same
 	}
 
+	// In our own namespace the name is enough: the host's interface has no IP if it is a port of a bridge or a bond.
+	isForeign := f.foreignLink
+	if isOwnNamespace(ns) {
+		isForeign = func(link net.Interface) bool { return link.Name == f.ifName }
+	}
+
 	foreign := false
 	err = ns.Call(func() error {
 		links, err := net.Interfaces()
-		foreign = !slices.ContainsFunc(links, f.hasMAC) && slices.ContainsFunc(links, f.foreignLink)
+		foreign = !slices.ContainsFunc(links, f.hasMAC) && slices.ContainsFunc(links, isForeign)
 		return err
 	})
 	return err == nil && foreign
+}
+
+// pathConfirmed reports whether the namespace's cookie proves that the cached path still leads to the container.
+func (f hostRefs) pathConfirmed() bool {
+	ns, err := netns.Open(f.netns)
+	if err != nil {
+		return false
+	}
+	defer ns.Close() //nolint:errcheck // opened for reading
+
+	same, _ := f.compareIdentity(ns)
+	return same
+}
+
+// isOwnNamespace reports whether the calling thread is in ns.
+func isOwnNamespace(ns *netns.NS) bool {
+	own, err := netns.Current()
+	if err != nil {
+		return false
+	}
+	defer own.Close() //nolint:errcheck // opened for reading
+
+	return own.Equal(ns)
 }
 
 // foreignLink reports whether link has the name of the attachment's interface, but another MAC address and other IPs.

@@ -8,4 +8,6 @@ func (hostRefs) namespaceEnded(string) bool { return false }
 
 func (hostRefs) pathReplaced() bool { return false }
 
+func (hostRefs) pathConfirmed() bool { return false }
+
 func paired(string) bool { return true }

@@ -128,7 +128,7 @@ func (x run) deleteStale(ctx context.Context, entries []entry, valid []cni.Attac
 func (x run) deleteCached(ctx context.Context, e entry, held pathUsers) error {
 	x.call = call{key: e.key}.fillFromCache(e.record)
 	x.BestEffortDel = true
-	if held.mayBeReused(x.call.netns) || e.record.pathReplaced() {
+	if held.mayBeReused(e.record) || e.record.pathReplaced() {
 		x.call.netns = ""
 	}
 
