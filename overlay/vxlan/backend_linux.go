@@ -189,6 +189,8 @@ func (b *Backend) cleanLinks(ctx context.Context, conn netConn) error {
 // Obstacles returns the reasons why the device cannot work on this host, joined: its name, its VNI or its port is
 // taken, no link has the node's address, or the MTU is too large. The last two need a topology. [errors.As] finds a
 // [*FieldError] and a [reconcile.Finding] in each. Obstacles does not change the host.
+//
+// A device with the same VNI and port counts even if it runs over the other IP family, although the kernel allows that.
 func (b *Backend) Obstacles() error {
 	k := b.kernel
 	conn, err := k.connect()

@@ -89,8 +89,9 @@
 // are direct routes with its metric). It never changes or deletes other state: the
 // error of a key names a foreign link or route that conflicts with it, and
 // [Backend.Describe] lists other causes of lost packets. [Backend.Cleanup] removes
-// the marked state. Two backends in one namespace need different devices, VNIs and
-// route protocols, and an engine each, because their targets have the same names.
+// the marked state. Two backends in one namespace need different devices and route
+// protocols, and different VNIs unless their underlays have different IP families. Each
+// needs its own engine, because their targets have the same names.
 //
 // # Taking over a device
 //

@@ -1,6 +1,7 @@
 package vxlan_test
 
 import (
+	"fmt"
 	"strings"
 	"testing"
 
@@ -116,6 +117,32 @@ func TestARefusalSaysHowToTakeTheDeviceOver(t *testing.T) {
 		refusal, _ := n.refusal()
 		assert.Contains(t, refusal.Fix, fix)
 	}
+}
+
+// flannel has one device for each IP family, with the same VNI and port.
+func TestTwoBackendsTakeOverADeviceEach(t *testing.T) {
+	f := newFabric(t, 2, ownMAC, dualStack)
+	ofFamily := func(n *node, family int) overlay.Peer {
+		p := n.peer
+		p.PodCIDRs = p.PodCIDRs[family : family+1]
+		p.Underlay = p.Address(p.PodCIDRs[0].Addr())
+		return p
+	}
+
+	for i, n := range f.nodes {
+		for family, device := range []string{"old4", "old6"} {
+			self := ofFamily(n, family)
+			n.IP(fmt.Sprintf("link add %s address %v type vxlan id 1 dstport 8472 local %v", device, self.MAC, self.Underlay))
+			index := n.Link(device).Attrs().Index
+
+			n.start(vxlan.Config{Device: device, VNI: 1, Port: 8472, RouteProtocol: 200 + family})
+			peers := []overlay.Peer{ofFamily(f.nodes[1-i], family)}
+			require.NoError(t, n.backend.SetTopology(overlay.Topology{Self: &self, Peers: peers}))
+			n.settled()
+			assert.Equal(t, index, n.Link(device).Attrs().Index)
+		}
+	}
+	allReach(f.nodes...)
 }
 
 func TestAnUnmarkedDeviceWithTheDerivedMACIsRecreated(t *testing.T) {
