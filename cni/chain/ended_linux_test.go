@@ -13,6 +13,7 @@ import (
 	"github.com/stretchr/testify/require"
 
 	"github.com/cnikit/cnikit/cni"
+	"github.com/cnikit/cnikit/internal/kernel/netns"
 	"github.com/cnikit/cnikit/internal/test/testenv"
 )
 
@@ -52,6 +53,18 @@ func restarted(t *testing.T, l *List, plugins map[string]script) (*kit, Attachme
 }
 
 // Some plugins, such as the reference sbr, fail every DEL without a namespace.
+// createInterface does what a real plugin's ADD would, on a kernel that needs it: before Linux 5.14 a namespace has no
+// cookie, and only the interface shows that it is the container's.
+func createInterface(t *testing.T, path string) {
+	t.Helper()
+	if identify(path).Cookie != 0 {
+		return
+	}
+
+	ip := exec.Command(testenv.Tool(t, "ip"), strings.Fields(ownMAC)...)
+	require.NoError(t, netns.Within(path, ip.Run))
+}
+
 func TestRestartAfterAFailedDel(t *testing.T) {
 	if !testenv.OwnUser(t) { // which hides the namespaces of the machine's processes
 		return
@@ -73,6 +86,7 @@ func TestRestartAfterAFailedDel(t *testing.T) {
 			assert.Equal(t, []string{"DEL c", "DEL b", "DEL a", "ADD a", "ADD b", "ADD c"}, k.order())
 			assert.Regexp(t, `level=WARN .*addresses=\[10.0.0.2/24\] .*plugin scripted-b`, log.String())
 
+			createInterface(t, a.NetNS)
 			require.NoError(t, k.Check(t.Context(), l, a))
 			_, err = k.Add(t.Context(), l, a)
 			require.ErrorIs(t, err, ErrAttached, "the record has the new namespace")
@@ -127,6 +141,7 @@ func TestRestartAfterAFailedDel(t *testing.T) {
 			assert.Equal(t, []string{"net-c1-eth0"}, namesIn(t, results))
 			assert.Empty(t, namesIn(t, k.cache().dir))
 
+			createInterface(t, a.NetNS)
 			_, err = k.Add(t.Context(), l, a)
 			require.ErrorIs(t, err, ErrAttached, "the file has the identity of the namespace")
 		}
