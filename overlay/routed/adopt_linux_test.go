@@ -11,6 +11,7 @@ import (
 	"github.com/stretchr/testify/require"
 	"github.com/vishvananda/netlink"
 
+	"github.com/cnikit/cnikit/cni/cnitest"
 	"github.com/cnikit/cnikit/overlay"
 	"github.com/cnikit/cnikit/overlay/routed"
 	"github.com/cnikit/cnikit/overlay/vxlan"
@@ -50,6 +51,13 @@ func (h host) refusal(engine *reconcile.Engine) (found reconcile.Finding) {
 	return found
 }
 
+func (h host) bridge(args string) string {
+	h.Helper()
+	out, err := h.ns.Command(h.Context(), cnitest.Tool(h.T, "bridge"), strings.Fields(args)...).CombinedOutput()
+	require.NoError(h, err, "%s", out)
+	return string(out)
+}
+
 func (h host) addresses() string {
 	return strings.Join(strings.Fields(h.ip("-brief addr show dev mynet0 scope global"))[2:], " ")
 }
@@ -65,6 +73,8 @@ func TestAnAdoptedDeviceKeepsWhatTheBackendDoesNotOwn(t *testing.T) {
 	} {
 		h.ip(command)
 	}
+	h.bridge("fdb append 00:00:00:00:00:00 dev mynet0 dst 192.0.2.8")
+	h.bridge("fdb add 02:00:00:00:00:09 dev mynet0 dst 192.0.2.9")
 	kept := func() string {
 		index, _, _ := strings.Cut(h.ip("link show mynet0"), ":")
 		return index + h.ip("-4 route show table 700") + h.ip("-6 route show table 700")
@@ -82,6 +92,8 @@ func TestAnAdoptedDeviceKeepsWhatTheBackendDoesNotOwn(t *testing.T) {
 		assert.Equal(t, before, kept())
 		assert.Equal(t, "10.1.1.0/16 fd00:1::/16", h.addresses())
 		assert.NotContains(t, h.ip("neigh show dev mynet0"), "10.1.9.0")
+		assert.NotContains(t, h.bridge("fdb show dev mynet0"), "192.0.2.9")
+		assert.Contains(t, h.bridge("fdb show dev mynet0"), "192.0.2.8", "an entry for flooding")
 		assert.Contains(t, h.ip("route"), "10.1.2.0/24 via 10.1.2.0 dev mynet0")
 	}
 }
