@@ -90,11 +90,10 @@ func (r *Request[C]) netnsForDel() (string, error) {
 	}
 
 	path := r.inv.NetNS
-	harmless := path == names.NoNetNS || callbacks.LeadsNowhere(path)
-	if ns.Gone && !harmless {
-		return "", nil
+	if !ns.Gone || path == names.NoNetNS || names.LeadsNowhere(path) {
+		return path, nil
 	}
-	return path, nil
+	return "", nil
 }
 
 // guardEnvironment gives an executable's own CNI_NETNS the value for a delegate's DEL. A DEL that was converted from

@@ -2,4 +2,6 @@
 // Every package that accepts such a name uses these rules, so that all packages accept the
 // same names. A function returns the reason why a name is invalid, as text that follows the
 // name ("is longer than 15 bytes"), and "" for a valid name.
+//
+// It also has the values of CNI_NETNS that name no namespace, but are passed on.
 package names
