@@ -12,6 +12,7 @@ import (
 
 	"github.com/cnikit/cnikit/internal/inet"
 	"github.com/cnikit/cnikit/internal/kernel/nl"
+	"github.com/cnikit/cnikit/overlay"
 	"github.com/cnikit/cnikit/overlay/internal/hostnet"
 	"github.com/cnikit/cnikit/overlay/internal/tunnels"
 	"github.com/cnikit/cnikit/reconcile"
@@ -198,12 +199,16 @@ func (s devices) find(conn netConn, name string, u hostnet.Uplink) (*device, err
 }
 
 // create creates the device, not yet up, and returns its state. The request contains
-// its MAC address, so that no other program sees and changes a random address.
+// a MAC address, so that no other program sees and changes a random address.
 func (s devices) create(conn netConn, name string, want device, u hostnet.Uplink, mtu int) (*device, error) {
+	// The kernel ignores an alias in this request. Until the device has one, only the derived MAC address tells it from
+	// another program's, so a node's own address is set afterwards.
+	derived := overlay.TunnelMAC(s.kernel.pods.Self().UID)
+
 	attrs := netlink.NewLinkAttrs()
 	attrs.Name = name
 	attrs.MTU = mtu
-	attrs.HardwareAddr = want.MAC.HardwareAddr()
+	attrs.HardwareAddr = derived.HardwareAddr()
 	v := &netlink.Vxlan{
 		LinkAttrs: attrs, VxlanId: want.VNI, Port: want.Port, SrcAddr: want.Local.AsSlice(), VtepDevIndex: u.Index,
 	}
@@ -220,6 +225,7 @@ func (s devices) create(conn netConn, name string, want device, u hostnet.Uplink
 
 	// List what a new link still lacks, so that applySettings fixes it.
 	made := want
+	made.MAC = derived
 	made.Down = true
 	made.Unmarked = true
 	made.LinkLocal = true

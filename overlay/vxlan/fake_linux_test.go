@@ -30,6 +30,7 @@ type fakeKernel struct {
 	lies      bool    // dumps also omit entries without an error
 	refused   netip.Prefix
 	writes    int
+	lastWrite int // if set, later writes have no effect, as after a kill
 	index     int
 	devices   map[int]*netlink.Vxlan
 	underlay  netlink.Device
@@ -90,7 +91,13 @@ func (k *fakeKernel) call(do func() error) (err error) {
 }
 
 func (k *fakeKernel) write(do func() error) error {
-	return k.call(func() error { k.writes++; return do() })
+	return k.call(func() error {
+		k.writes++
+		if k.lastWrite > 0 && k.writes > k.lastWrite {
+			return unix.EBUSY
+		}
+		return do()
+	})
 }
 
 // fakeDump returns entries, of which some may be missing or doubled.
@@ -250,6 +257,10 @@ func (k *fakeKernel) SetName(l netlink.Link, name string) (taken error) {
 		v.Name = name
 	})
 	return cmp.Or(err, taken)
+}
+
+func (k *fakeKernel) SetMAC(l netlink.Link, mac net.HardwareAddr) error {
+	return k.change(l, nl.LinkEvent, func(v *netlink.Vxlan) { v.HardwareAddr = mac })
 }
 
 func (k *fakeKernel) SetMTU(l netlink.Link, mtu int) error {

@@ -98,6 +98,37 @@ func runModel(t *testing.T, seed uint64) {
 	}
 }
 
+// The node's MAC address is not the derived one, so it doesn't tell a half-made device from another program's.
+func TestAKillLeavesNoDeviceThatLooksForeign(t *testing.T) {
+	for name, reconfigure := range map[string]func(*model){
+		"another port": func(m *model) { m.config.Port, m.self.Tunnel.Port = 4790, 4790 },
+		"another MAC":  func(m *model) { m.self.MAC[4]++ },
+	} {
+		t.Run(name, func(t *testing.T) {
+			for lastWrite, killed := 1, true; killed; lastWrite++ {
+				synctest.Test(t, func(t *testing.T) {
+					m := &model{t: t, self: testPeer(1), config: Config{}.withDefaults()}
+					m.self.Tunnel.Port = 4791 // needs a listener too
+					m.kernel = newFakeKernel(1, m.self.Underlay)
+					m.kernel.lastWrite = lastWrite
+
+					m.start()
+					time.Sleep(time.Second)
+					m.stop()
+					killed = m.writes() > lastWrite
+
+					m.kernel.lastWrite = 0
+					reconfigure(m)
+					m.start()
+					defer m.stop()
+					time.Sleep(m.config.Linger + time.Minute)
+					m.check()
+				})
+			}
+		})
+	}
+}
+
 func (m *model) writes() (n int) {
 	m.kernel.locked(func() { n = m.kernel.writes })
 	return n
@@ -234,6 +265,16 @@ func (m *model) check() {
 	v := k.device(m.config.Device, 0)
 	require.NotNil(t, v)
 	require.Equal(t, []int{m.config.Port, k.underlay.MTU - 50}, []int{v.Port, v.MTU})
+	for _, l := range k.devices {
+		_, ours := m.backend.kernel.ours(l)
+		require.Equal(t, l.Index != foreignLink, ours, l.Name)
+
+		// A device for a tunnel that we no longer advertise may stay half made, and down, until that tunnel expires.
+		if ours && l.Flags&net.FlagUp != 0 {
+			require.Equal(t, m.config.alias(), l.Alias, l.Name)
+			require.Equal(t, m.self.MAC, macOf(l.HardwareAddr), l.Name)
+		}
+	}
 	require.True(t, slices.ContainsFunc(slices.Collect(maps.Values(k.devices)), func(l *netlink.Vxlan) bool {
 		return tunnelOf(l) == m.config.tunnel().Of(m.self) && l.Flags&net.FlagUp != 0
 	}), "receives on the advertised port")
