@@ -52,7 +52,6 @@ func restarted(t *testing.T, l *List, plugins map[string]script) (*kit, Attachme
 	return k, a, log
 }
 
-// Some plugins, such as the reference sbr, fail every DEL without a namespace.
 // createInterface does what a real plugin's ADD would, on a kernel that needs it: before Linux 5.14 a namespace has no
 // cookie, and only the interface shows that it is the container's.
 func createInterface(t *testing.T, path string) {
@@ -65,6 +64,7 @@ func createInterface(t *testing.T, path string) {
 	require.NoError(t, netns.Within(path, ip.Run))
 }
 
+// Some plugins, such as the reference sbr, fail every DEL without a namespace.
 func TestRestartAfterAFailedDel(t *testing.T) {
 	if !testenv.OwnUser(t) { // which hides the namespaces of the machine's processes
 		return
