@@ -116,6 +116,7 @@ func TestAKillLeavesNoDeviceThatLooksForeign(t *testing.T) {
 					time.Sleep(time.Second)
 					m.stop()
 					killed = m.writes() > lastWrite
+					m.kernel.locked(m.checkOwnership)
 
 					m.kernel.lastWrite = 0
 					reconfigure(m)
@@ -265,16 +266,7 @@ func (m *model) check() {
 	v := k.device(m.config.Device, 0)
 	require.NotNil(t, v)
 	require.Equal(t, []int{m.config.Port, k.underlay.MTU - 50}, []int{v.Port, v.MTU})
-	for _, l := range k.devices {
-		_, ours := m.backend.kernel.ours(l)
-		require.Equal(t, l.Index != foreignLink, ours, l.Name)
-
-		// A device for a tunnel that we no longer advertise may stay half made, and down, until that tunnel expires.
-		if ours && l.Flags&net.FlagUp != 0 {
-			require.Equal(t, m.config.alias(), l.Alias, l.Name)
-			require.Equal(t, m.self.MAC, macOf(l.HardwareAddr), l.Name)
-		}
-	}
+	m.checkOwnership()
 	require.True(t, slices.ContainsFunc(slices.Collect(maps.Values(k.devices)), func(l *netlink.Vxlan) bool {
 		return tunnelOf(l) == m.config.tunnel().Of(m.self) && l.Flags&net.FlagUp != 0
 	}), "receives on the advertised port")
@@ -301,5 +293,20 @@ func (m *model) check() {
 	}
 	for n := range neighbors {
 		require.NotEqual(t, v.Index, n.Link, "left over: %v", n)
+	}
+}
+
+// checkOwnership requires that the backend recognizes its devices, and that none is up before it is complete. The
+// caller has locked the kernel.
+func (m *model) checkOwnership() {
+	for _, l := range m.kernel.devices {
+		_, ours := m.backend.kernel.ours(l)
+		require.Equal(m.t, l.Index != foreignLink, ours, l.Name)
+
+		// A device for a tunnel that we no longer advertise may stay half made, and down, until that tunnel expires.
+		if ours && l.Flags&net.FlagUp != 0 {
+			require.Equal(m.t, m.config.alias(), l.Alias, l.Name)
+			require.Equal(m.t, m.self.MAC, macOf(l.HardwareAddr), l.Name)
+		}
 	}
 }
