@@ -2,7 +2,6 @@ package cnitest_test
 
 import (
 	"fmt"
-	"net/netip"
 	"os"
 	"path/filepath"
 	"slices"
@@ -56,7 +55,6 @@ func TestStateSees(t *testing.T) {
 	run(t, n, "ip", "link", "set", "d0", "address", "02:00:00:00:00:01", "addrgenmode", "none", "up")
 	run(t, n, "ip", "addr", "add", "10.0.0.1/24", "dev", "d0")
 	run(t, n, "ip", "addr", "add", "fd00::1/64", "dev", "d0", "nodad")
-	awaitAddress(t, n, netip.MustParseAddr("fd00::1"), "d0")
 	run(t, n, "ip", "link", "add", "vx0", "type", "vxlan", "id", "7", "dstport", "4789", "local", "10.0.0.1", "dev", "d0")
 	run(t, n, "ip", "link", "set", "vx0", "address", "02:00:00:00:00:02", "addrgenmode", "none", "up")
 
