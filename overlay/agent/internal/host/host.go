@@ -40,8 +40,12 @@ func Snapshot(ctx context.Context) ([]netif.Link, error) {
 
 // Watch calls changed after each change of the node's links, until ctx ends.
 func Watch(ctx context.Context, changed func()) error {
-	_, err := read(func(ns *netif.Namespace) (any, error) { return nil, ns.Watch(ctx, changed) })
-	return err
+	ns, err := netif.Current()
+	if err != nil {
+		return err
+	}
+	defer ns.Close()
+	return ns.Watch(ctx, changed)
 }
 
 // Named returns the link with the given name, and whether the list has one.
@@ -59,8 +63,12 @@ func Link(name string) (netif.Link, error) {
 
 // ClearAlias removes the alias of a link.
 func ClearAlias(link netif.Link) error {
-	_, err := read(func(ns *netif.Namespace) (any, error) { return nil, ns.On(link).SetAlias("") })
-	return err
+	ns, err := netif.Current()
+	if err != nil {
+		return err
+	}
+	defer ns.Close()
+	return ns.On(link).SetAlias("")
 }
 
 // LinkWith returns the link that has an address. It is zero if none is found.
