@@ -186,8 +186,10 @@ func (s *Socket) Ask(kind, flags uint16, body []byte, take func([]byte)) error {
 // when the system call returns.
 func (s *Socket) Send(requests []byte) error {
 	// The buffer must hold the whole datagram. In a user namespace, net.core.wmem_max limits it.
-	if len(requests) > 128<<10 && unix.SetsockoptInt(s.FD, unix.SOL_SOCKET, unix.SO_SNDBUFFORCE, len(requests)) != nil {
-		_ = unix.SetsockoptInt(s.FD, unix.SOL_SOCKET, unix.SO_SNDBUF, len(requests))
+	if size := len(requests); size > 128<<10 {
+		if err := unix.SetsockoptInt(s.FD, unix.SOL_SOCKET, unix.SO_SNDBUFFORCE, size); err != nil {
+			_ = unix.SetsockoptInt(s.FD, unix.SOL_SOCKET, unix.SO_SNDBUF, size)
+		}
 	}
 
 	if err := s.send(requests); errors.Is(err, unix.EMSGSIZE) {
