@@ -448,7 +448,7 @@ func (s Settings) RemoveLoopback(ctx context.Context) error {
 	}
 
 	other, err := s.HasOtherNetwork()
-	if err != nil && !errors.Is(err, fs.ErrNotExist) {
+	if err != nil {
 		return err
 	}
 	if other {

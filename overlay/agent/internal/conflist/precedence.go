@@ -2,6 +2,7 @@ package conflist
 
 import (
 	"encoding/json"
+	"errors"
 	"fmt"
 	"io/fs"
 	"os"
@@ -58,6 +59,10 @@ func (s Settings) Precedence() reconcile.Findings {
 // HasOtherNetwork reports whether the runtime's directory has the configuration of another network.
 func (s Settings) HasOtherNetwork() (bool, error) {
 	entries, err := os.ReadDir(s.Dir)
+	if errors.Is(err, fs.ErrNotExist) {
+		return false, nil
+	}
+
 	isOther := func(e fs.DirEntry) bool { return confdir.IsNetwork(e) && e.Name() != s.Name }
 	return slices.ContainsFunc(entries, isOther), err
 }
