@@ -18,7 +18,8 @@
 //
 // Each update of the verdicts is one transaction, and also applies to open connections. The rules stay when
 // the program exits, and the next enforcer does not change them until its source has delivered all objects.
-// Use [Enforcer.Attach] and [Enforcer.Wait] to enforce a pod's policies from its first packet.
+// Use [Enforcer.Attach] and [Enforcer.Wait] to enforce a pod's policies from its first packet. If plugins can start
+// pods without you, also call [Enforcer.SetCatchUp], or a pod that reuses an IP may inherit its last owner's access.
 //
 // With [Config].ClusterPolicies, each [ClusterPolicy] is evaluated before or after the NetworkPolicies.
 //
