@@ -104,7 +104,7 @@ func (k *kernel) observeBlackholes(context.Context) (map[netip.Prefix]blackhole,
 
 // writeBlackholes writes routes that drop silently. ICMP errors would abort connections that only need to wait.
 func (k *kernel) writeBlackholes(_ context.Context, writes []reconcile.Write[netip.Prefix, blackhole]) error {
-	return sendRoutes(k, writes, blackholeMetric, func(r *nl.Route, _ blackhole) { r.Blackhole = true })
+	return sendRoutes(k, writes, blackholeMetric, func(r *nl.Route, _ blackhole) { r.Type = unix.RTN_BLACKHOLE })
 }
 
 // sendRoutes replaces or deletes the routes with a metric.

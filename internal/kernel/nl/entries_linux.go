@@ -13,8 +13,8 @@ import (
 	"github.com/cnikit/cnikit/internal/kernel/nlmsg"
 )
 
-// A Route is a route of a [Bulk]. Writes create unicast routes or blackholes in the main table. A deletion matches
-// the fields that are not zero.
+// A Route is a route of a [Bulk]. Writes go to the main table. A deletion ignores the type, and matches the other
+// fields that are not zero.
 type Route struct {
 	Dst                   netip.Prefix
 	Gateway               netip.Addr // an IPv4 route may have an IPv6 gateway
@@ -22,14 +22,14 @@ type Route struct {
 	Link                  int
 	Metric, TOS, Protocol int
 	MTU                   int // locked, because IPv6 ignores any other MTU when it forwards
+	Type                  int // an RTN_ constant; a write takes 0 for unicast
 	OnLink                bool
-	Blackhole             bool // only written; a dump has Type
 	LinkScope             bool // only written; IPv4 resolves gateways only through such routes
 
 	// These fields are only read.
 	Encapsulated bool
 	Tuned        bool // has metrics besides a locked MTU
-	Table, Type  int
+	Table        int
 	Paths        []int // the links of a multipath route
 }
 
@@ -128,10 +128,7 @@ func (b *Bulk) WriteRoutes(op Op, routes []Route) []error {
 
 // encode appends a struct rtmsg and its attributes.
 func (r *Route) encode(b []byte, op Op) []byte {
-	scope, kind := byte(unix.RT_SCOPE_UNIVERSE), byte(unix.RTN_UNICAST)
-	if r.Blackhole {
-		kind = unix.RTN_BLACKHOLE
-	}
+	scope, kind := byte(unix.RT_SCOPE_UNIVERSE), byte(cmp.Or(r.Type, unix.RTN_UNICAST))
 	if r.LinkScope {
 		scope = unix.RT_SCOPE_LINK
 	}
