@@ -5,10 +5,12 @@
 // reference plugin "ptp".
 //
 // The container reaches the other hosts of its subnet through the node, which has the gateway address on each link, and
-// a route to the container's address. The IPAM plugin provides the default routes.
+// a route to the container's address. The IPAM plugin provides the default routes. The node's end has
+// arp_ignore=3, so that it answers for the gateway even on a host with arp_ignore=2.
 //
 // With [Config.ReadyFile] and [Config.TunnelDevice], STATUS includes the state of a node agent. Package
-// [github.com/cnikit/cnikit/cni/repair] lets that agent restore the node's ends.
+// [github.com/cnikit/cnikit/cni/repair] lets that agent restore the node's ends, and refuse the packets for deleted
+// containers, which would otherwise follow the node's default route.
 //
 // A container can join a network twice. It sends through the first link as long as that exists.
 //

@@ -140,6 +140,7 @@ func connect(ctx context.Context, a *pair.Attachment) error {
 
 	for _, step := range []func() error{
 		a.IgnoreContainer,
+		a.AnswerARP,
 		func() error { return a.Host.AddAddresses(gateways...) },
 		a.Configure,
 		func() error { return a.Forward(ctx, a.HostName()) },

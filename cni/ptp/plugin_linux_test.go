@@ -5,6 +5,7 @@ import (
 	"encoding/json"
 	"fmt"
 	"net/netip"
+	"os"
 	"path/filepath"
 	"testing"
 	"time"
@@ -302,4 +303,31 @@ func ExampleConfig_Validate() {
 	fmt.Println(ptp.Config{}.Validate())
 	// Output:
 	// ipam.type="": is missing: the node needs a container IP to route to; set it to an IPAM plugin such as cnikit-ipam
+}
+
+// With arp_ignore=2, the kernel answers only a sender in the subnet of the requested address, and a gateway is a /32.
+func TestContainersFindTheirGatewayWhateverTheHostIgnores(t *testing.T) {
+	for _, scope := range []string{"all", "default"} {
+		t.Run(scope, func(t *testing.T) {
+			l, pod := newLab(t), newNamespace(t)
+			key := "/proc/sys/net/ipv4/conf/" + scope + "/arp_ignore"
+			require.NoError(t, l.node.Do(func() error { return os.WriteFile(key, []byte("2"), 0) }))
+
+			result := l.add(t, "a", pod)
+			reach(t, pod, world)
+
+			var onHost []byte
+			require.NoError(t, l.node.Do(func() (err error) {
+				onHost, err = os.ReadFile(key)
+				return err
+			}))
+			require.Equal(t, "2\n", string(onHost))
+
+			// The containers of earlier releases lack the setting.
+			end := plugintest.Open(t, l.node.Path()).Named(netif.HostName("a", "eth0"))
+			_, err := end.SetSetting("ipv4/conf/arp_ignore", "0")
+			require.NoError(t, err)
+			require.NoError(t, l.check(t, "a", pod, result))
+		})
+	}
 }
