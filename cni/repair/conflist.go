@@ -63,10 +63,25 @@ func mainPlugin(plugins []plugin, bridge string) plugin {
 	return plugins[max(i, 0)] // the first plugin if none matches
 }
 
-// marksPorts reports whether the plugin is package bridge. A program may install it as NAME-bridge; then the key
-// readyFile, which other bridge plugins lack, distinguishes it from a third-party plugin.
-func (p plugin) marksPorts() bool {
-	return p.kind == "cnikit-bridge" || (strings.HasSuffix(p.kind, "-bridge") && p.ReadyFile != "")
+// isOur reports whether the plugin is our bridge or ptp. A program may install it as NAME-bridge or NAME-ptp; then the
+// key readyFile, which other plugins lack, distinguishes it from a third-party plugin.
+func (p plugin) isOur(name string) bool {
+	return p.kind == "cnikit-"+name || (strings.HasSuffix(p.kind, "-"+name) && p.ReadyFile != "")
+}
+
+// marksPorts reports whether the plugin sets an alias on each port of its bridge.
+func (p plugin) marksPorts() bool { return p.isOur("bridge") }
+
+// ptpCIDRs returns the Pod CIDRs from which the plugin assigns IPs, if it is our ptp.
+func (p plugin) ptpCIDRs(podCIDRs []netip.Prefix) []netip.Prefix {
+	if !p.isOur("ptp") {
+		return nil
+	}
+
+	subnets := p.subnets()
+	return slices.DeleteFunc(slices.Clone(podCIDRs), func(cidr netip.Prefix) bool {
+		return len(subnets) > 0 && !slices.ContainsFunc(subnets, cidr.Overlaps)
+	})
 }
 
 // subnets returns the subnets of the ranges.

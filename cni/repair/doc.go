@@ -8,6 +8,7 @@
 //   - turns on that bridge's options nf_call_iptables and nf_call_ip6tables, which Services need;
 //   - restores the host-side links of [github.com/cnikit/cnikit/cni/ptp] pods, with their gateway addresses, routes and
 //     forwarding;
+//   - keeps an unreachable route for each Pod CIDR of a ptp node, see below;
 //   - removes the gateways and routes of Pod CIDRs that the node no longer has, which cuts off their pods;
 //   - gives running pods the conflist's MTU, whichever plugin has set the alias of their links.
 //
@@ -20,5 +21,15 @@
 //
 // Add the targets of a [Keeper] to an engine, and run [Keeper.Watch] beside it. Call [Keeper.SetPodCIDRs] when the Pod
 // CIDRs of the node are known or change, and write the conflist once [Keeper.Essential] has converged. Then pass the
-// conflist to [Keeper.SetConflist].
+// conflist to [Keeper.SetConflist]. When you uninstall the network, call [Keeper.Cleanup].
+//
+// # Unreachable routes
+//
+// ptp routes only the IPs of running pods. Packets for a deleted pod would follow the node's default route, outside the
+// tunnel and unmasqueraded, and loop if the router knows the Pod CIDR. With an unreachable route, their senders get an
+// ICMP error instead, as they do from a bridge.
+//
+// A Pod CIDR gets no such route while it overlaps a network on one of the host's links, or contains the host's gateway,
+// because the host would lose its neighbors there. The routes have the protocol 157, and a metric above 2^30 that
+// depends on the network's name. So any ordinary route to the same Pod CIDR wins, even over a leftover.
 package repair

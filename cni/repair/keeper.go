@@ -42,6 +42,8 @@ type Keeper struct {
 	podMTU   opaque.Table[string, mtuRange]
 	routed   *routedPods
 
+	unreachable *unreachableRoutes
+
 	setting sync.Mutex                // keeps the targets at the same conflist
 	plugins []plugin                  // of the conflist
 	madeFor []netip.Prefix            // its Pod CIDRs that the node still has
@@ -57,12 +59,13 @@ func NewKeeper(c Config) *Keeper {
 	k := &Keeper{config: c, gateways: newGateways(c.Bridge), store: store, bridge: newBridge(store)}
 	k.podMTU = newPodMTU(mtuStore{c.Bridge, c.Network, &k.marksPorts, k.namePods})
 	k.routed = newRoutedPods(c.Network)
+	k.unreachable = newUnreachableRoutes(c.Network)
 	return k
 }
 
 // Targets returns all targets for an engine, including [Keeper.Essential]. Their phase is 8.
 func (k *Keeper) Targets() []reconcile.Target {
-	return []reconcile.Target{k.gateways, k.bridge, k.podMTU, k.routed}
+	return []reconcile.Target{k.gateways, k.bridge, k.podMTU, k.routed, k.unreachable}
 }
 
 // Essential returns the target that removes the gateways of former Pod CIDRs from the bridge. The plugin refuses pods
@@ -75,6 +78,7 @@ func (k *Keeper) SetPodCIDRs(podCIDRs []netip.Prefix, trigger func(...reconcile.
 	if kept := among(k.madeFor, podCIDRs); len(kept) < len(k.madeFor) {
 		k.madeFor = kept
 		k.wantBridge() // or it restores the gateways that Essential removes
+		k.wantUnreachable()
 	}
 	k.setting.Unlock()
 
@@ -93,6 +97,7 @@ func (k *Keeper) SetConflist(conflist []byte, podCIDRs []netip.Prefix) {
 	k.plugins, k.madeFor = plugins, slices.Clone(podCIDRs)
 	k.marksPorts.Store(slices.ContainsFunc(plugins, plugin.marksPorts))
 	k.wantBridge()
+	k.wantUnreachable()
 
 	key := cmp.Or(k.config.Bridge, k.config.Network)
 	k.podMTU.Replace(map[string]mtuRange{key: {min: main.MTU, max: main.MTU, wanted: true}})
@@ -110,6 +115,27 @@ func (k *Keeper) wantBridge() {
 	k.bridge.Replace(map[string]bridgeState{k.config.Bridge: want})
 }
 
+// wantUnreachable sets the Pod CIDRs that need an unreachable route. The caller holds k.setting.
+func (k *Keeper) wantUnreachable() {
+	podCIDRs := mainPlugin(k.plugins, k.config.Bridge).ptpCIDRs(k.madeFor)
+	if k.unreachable.want(podCIDRs) && k.trigger != nil {
+		k.trigger(k.unreachable)
+	}
+}
+
+// Cleanup removes the network's unreachable routes, which are all that a keeper adds to the state of the plugins. Call
+// it when you uninstall the network, after the engine has stopped. It returns nil if there are none.
+func (k *Keeper) Cleanup(ctx context.Context) error {
+	if err := ctx.Err(); err != nil {
+		return err
+	}
+
+	if err := k.unreachable.converge(nil); err != nil {
+		return fmt.Errorf("remove unreachable routes: %w", err)
+	}
+	return nil
+}
+
 // Watch triggers the targets after changes of the node's interfaces and routes. It returns nil when ctx ends. trigger
 // is [reconcile.Engine.Trigger].
 func (k *Keeper) Watch(ctx context.Context, trigger func(...reconcile.Target)) error {
@@ -125,11 +151,15 @@ func (k *Keeper) Watch(ctx context.Context, trigger func(...reconcile.Target)) e
 
 	kinds := []nl.EventKind{nl.LinkEvent, nl.AddrEvent, nl.NetconfEvent, nl.RouteEvent}
 	err = nl.Watch(ctx, nil, kinds, func(events []nl.Event) {
+		if slices.ContainsFunc(events, k.unreachable.isOutdatedBy) {
+			trigger(k.unreachable)
+		}
+
 		events = slices.DeleteFunc(events, k.isHarmlessRoute)
 		switch {
 		case len(events) == 0, nl.OnlyPortStates(events):
 		case k.affectsBridge(ctx, host, events):
-			trigger(k.Targets()...)
+			trigger(k.gateways, k.bridge, k.podMTU, k.routed)
 		default:
 			trigger(k.podMTU, k.routed)
 		}
@@ -140,8 +170,8 @@ func (k *Keeper) Watch(ctx context.Context, trigger func(...reconcile.Target)) e
 	return nil
 }
 
-// isHarmlessRoute reports whether e is a route event that needs no repair. Only the deletion of a host route or of a
-// route to our Pod CIDRs in the main table does; the routes to other nodes change by the thousand.
+// isHarmlessRoute reports whether e is a route event that needs no repair of a link. Only the deletion of a host route
+// or of a route to our Pod CIDRs in the main table does; the routes to other nodes change by the thousand.
 func (k *Keeper) isHarmlessRoute(e nl.Event) bool {
 	if e.Kind != nl.RouteEvent {
 		return false

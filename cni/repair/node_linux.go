@@ -8,6 +8,7 @@ import (
 
 	"github.com/cnikit/cnikit/cni/netif"
 	"github.com/cnikit/cnikit/internal/inet"
+	"github.com/cnikit/cnikit/internal/kernel/netns"
 	"github.com/cnikit/cnikit/internal/kernel/nl"
 )
 
@@ -34,7 +35,7 @@ func readNode(ctx context.Context, links []netif.Link) (nodeState, error) {
 	if err := node.readAddresses(nl.ViewOf(ctx), conn); err != nil {
 		return node, err
 	}
-	return node, node.readRoutes(conn)
+	return node, node.readRoutes()
 }
 
 // readAddresses accepts a dump that ADDs and DELs have interrupted: adding an address that exists is harmless.
@@ -53,8 +54,8 @@ func (n nodeState) readAddresses(view *nl.View, conn *nl.Conn) error {
 }
 
 // readRoutes records the host routes of the main table.
-func (n nodeState) readRoutes(conn *nl.Conn) error {
-	bulk, err := nl.OpenBulk(conn.NS())
+func (n nodeState) readRoutes() error {
+	bulk, err := openBulk()
 	if err != nil {
 		return err
 	}
@@ -75,4 +76,15 @@ func (n nodeState) readRoutes(conn *nl.Conn) error {
 		}
 	}
 	return nil
+}
+
+// openBulk opens the host's namespace for reading and writing routes.
+func openBulk() (*nl.Bulk, error) {
+	host, err := netns.Current()
+	if err != nil {
+		return nil, err
+	}
+	defer func() { _ = host.Close() }()
+
+	return nl.OpenBulk(host)
 }

@@ -1,11 +1,15 @@
 package agent_test
 
 import (
+	"net"
+	"net/netip"
+	"syscall"
 	"testing"
 
 	"github.com/stretchr/testify/require"
 
 	"github.com/cnikit/cnikit/internal/codes"
+	"github.com/cnikit/cnikit/internal/test/rig"
 )
 
 // The tests with pods pass with -plugin=ptp, too: their hosts take the flag from the name of this test.
@@ -98,4 +102,21 @@ func TestPodsOfTheFormerPluginAreReported(t *testing.T) {
 	requireFinding(t, h.awaitOnlyFindings(t).NoteFindings, finding{Code: codes.FormerBridge, Subject: "cni0"})
 	h.addPod(t, "one").reach(t, h.addPod(t, "other").ips[0])
 	h.check(t, exitOK)
+}
+
+func TestPacketsForADeletedPodEndOnItsNode(t *testing.T) {
+	t.Parallel()
+	c := newCluster(t, 2)
+	c.publish(t)
+	c.start(t, "-plugin=ptp")
+	deleted := c.pods[1]
+	require.NoError(t, deleted.del(t))
+
+	// The node has no default route, so without ours the error would be ENETUNREACH.
+	err := c.pods[0].ns.Do(func() error {
+		_, err := net.DialTimeout("tcp", netip.AddrPortFrom(deleted.ips[0], 80).String(), rig.Patience)
+		return err
+	})
+	require.ErrorIs(t, err, syscall.EHOSTUNREACH)
+	c.hosts[1].awaitOnlyFindings(t)
 }

@@ -17,6 +17,7 @@ import (
 	"github.com/cnikit/cnikit/cni/bridge"
 	"github.com/cnikit/cnikit/cni/netif"
 	"github.com/cnikit/cnikit/cni/portmap"
+	"github.com/cnikit/cnikit/cni/repair"
 	"github.com/cnikit/cnikit/internal/wait"
 	"github.com/cnikit/cnikit/overlay"
 	"github.com/cnikit/cnikit/overlay/agent/internal/cli"
@@ -34,9 +35,9 @@ func uninstallCommand(o *options) cli.Command {
 		About: "undo run and install on this host",
 		Text: `
 Removes, in this order: the conflist, the tunnel with its routes, rules and key, the bridge, the
-status file, host ports of pods that ended without a DEL, the stored topology, and the plugins.
-It prints each file and interface except the key, and is safe to repeat. Our loopback plugin
-stays if the node has another network.
+status file, ptp's unreachable routes, host ports of pods that ended without a DEL, the stored
+topology, and the plugins. It prints each file and interface except the key, and is safe to
+repeat. Our loopback plugin stays if the node has another network.
 
 It recognizes our conflist by the -network name, the tunnel and the bridge by their aliases, and
 the plugins by the record of their installation; plugins that were modified since are kept. It
@@ -48,7 +49,9 @@ restored. A conflist or bridge of another program also blocks removal, unless yo
 an empty -conflist or -bridge. After any other error, the independent steps still run; the
 plugins are removed only when everything else is gone.
 
-With our bridge or ptp plugin, pods of another conflist don't block removal, and keep the bridge.`,
+If the runtime has another network's conflist, that network's pods don't block removal, and a
+bridge that they use stays. This needs our bridge or ptp plugin, because only their links show
+which network a pod belongs to.`,
 		Flags: o.uninstallFlags,
 		Run: func(ctx context.Context, f *cli.Flags) error {
 			if err := o.configure(ctx, f, o.validateUninstall, host.CheckPrivileges); err != nil {
@@ -168,7 +171,7 @@ func (r removal) remove(ctx context.Context) error {
 		return errors.Join(err, late, r.files.PutBack())
 	}
 
-	err = errors.Join(err, r.removeRules(ctx, bridgeErr == nil), r.removeState(ctx))
+	err = errors.Join(err, r.removeUnreachableRoutes(ctx), r.removeRules(ctx, bridgeErr == nil), r.removeState(ctx))
 	switch {
 	case r.Executables.Dir == "":
 		return err
@@ -213,6 +216,11 @@ func (r removal) removeBridge(ctx context.Context) error {
 		return r.handOverBridge(ctx)
 	}
 	return bridge.Cleanup(ctx, r.Conflist.Bridge)
+}
+
+// removeUnreachableRoutes removes the routes that refuse packets for the deleted pods of ptp.
+func (r removal) removeUnreachableRoutes(ctx context.Context) error {
+	return repair.NewKeeper(repair.Config{Network: r.Network}).Cleanup(ctx)
 }
 
 // removeRules removes the rules of pods that have ended without a DEL, and the tables that no other network uses.
