@@ -184,3 +184,30 @@ func TestCheckPrintsEachFlagOnce(t *testing.T) {
 	assert.Regexp(t, `\nflags: -conf-dir=\S+ -cri-socket=\S+/cri -data-dir=\S+ -host-root=\S+ -keep-source=10.1.0.0/16,10.2.0.0/16 -mtu=1300 -node=a -resync=-1s -status-file=\S+ -topology=\S+\n`,
 		h.runCommand(t, exitOK, "check", "-host-root", h.dir, "-mtu=1300", "-keep-source=10.2.0.0/16"))
 }
+
+// containerd 2.4 ignores bin_dir in the runtime plugin's table, and the file does not show the version of containerd.
+func TestCheckDoubtsAnIgnoredBinDir(t *testing.T) {
+	t.Parallel()
+	h := newHost(t, nodeA())
+	h.flags = append(h.flags, h.pluginFlags(t)...)
+	check := func(code int, settings string) checkReport {
+		h.put(t, "etc/containerd/config.toml", "version = 3\n[plugins.'io.containerd.cri.v1.runtime'.cni]\n"+settings)
+		return h.check(t, code, h.fileFlags()...)
+	}
+	doubt := finding{Code: codes.CheckSkipped, Text: []string{"containerd 2.4", "/opt/cni/bin", "bin_dirs"}}
+
+	r := check(exitOK, "conf_dir = '/net.d'\nbin_dir = '/bin'")
+	r.require(t, "note", "runtime", doubt)
+	assert.False(t, finding{Text: []string{"/bin"}}.in(r.of("ok", "runtime")), "the directory is not approved")
+
+	r = check(exitFindings, "conf_dir = '/elsewhere'\nbin_dir = '/bin'")
+	r.require(t, "fail", "runtime", finding{Code: codes.RuntimeDirectory, Subject: "-conf-dir"})
+	assert.Equal(t, 1, r.Faults)
+
+	r = check(exitOK, "conf_dir = '/net.d'\nbin_dir = '/dead'\nbin_dirs = ['/bin']")
+	r.require(t, "note", "runtime", finding{Code: codes.CheckSkipped, Text: []string{"/dead"}})
+
+	r = check(exitFindings, "conf_dir = '/net.d'\nbin_dir = '/elsewhere'")
+	r.require(t, "fail", "runtime", finding{Code: codes.RuntimeDirectory, Subject: "-bin-dir"})
+	r.require(t, "note", "runtime", doubt)
+}

@@ -17,7 +17,7 @@ distribution: default
 # Overrides single directories of the distribution.
 directories:
   conflists: "" # conf_dir of containerd, network_dir of CRI-O
-  plugins: "" # bin_dir of containerd, plugin_dirs of CRI-O
+  plugins: "" # one of containerd's bin_dirs (before 2.1: bin_dir), or of CRI-O's plugin_dirs
   namespaces: "" # holds the pods' network namespaces
   containerd: "" # holds containerd.sock, for gcContainerd
   keys: "" # holds the WireGuard private key; must survive a reboot

@@ -200,15 +200,34 @@ func (d *Doctor) checkRuntime() {
 			Fix:     fix,
 		}}
 	}
-	d.Check("runtime", fmt.Sprintf("uses %s and %s (%s)", text.Cell(c.ConfDirs), text.Cell(c.BinDirs), c.File),
-		slices.Concat(differs("-conf-dir", d.Files.Dir, c.ConfDirs), differs("-bin-dir", d.Files.BinDir, c.BinDirs))...)
+
+	good := fmt.Sprintf("uses %s and %s (%s)", text.Cell(c.ConfDirs), text.Cell(c.BinDirs), c.File)
+	binDirs := c.BinDirs
+	if c.NewerBinDirs != nil {
+		d.Note("runtime", ignoredBinDir(c))
+		good = fmt.Sprintf("reads conflists from %s (%s)", text.Cell(c.ConfDirs), c.File)
+		binDirs = slices.Concat(binDirs, c.NewerBinDirs) // what is wrong with every version is still a fault
+	}
+	d.Check("runtime", good,
+		slices.Concat(differs("-conf-dir", d.Files.Dir, c.ConfDirs), differs("-bin-dir", d.Files.BinDir, binDirs))...)
 
 	switch {
-	case !c.RunsLoopback || host.HasPlugin(d.HostRoot, c.BinDirs, conflist.LoopbackType):
-	case d.Files.Installed(d.HostRoot, c.BinDirs):
-		d.Fail("runtime", d.Files.LacksLoopback(c.BinDirs))
+	case !c.RunsLoopback || host.HasPlugin(d.HostRoot, binDirs, conflist.LoopbackType):
+	case d.Files.Installed(d.HostRoot, binDirs):
+		d.Fail("runtime", d.Files.LacksLoopback(binDirs))
 	default: // before the installation
-		d.Note("runtime", d.Files.LacksLoopback(c.BinDirs))
+		d.Note("runtime", d.Files.LacksLoopback(binDirs))
+	}
+}
+
+// ignoredBinDir explains why the plugin directory depends on the version of containerd.
+func ignoredBinDir(c host.Runtime) reconcile.Finding {
+	return reconcile.Finding{
+		Code: codes.CheckSkipped,
+		Message: fmt.Sprintf("cannot determine the runtime's plugin directory: bin_dir is %s, "+
+			"but containerd 2.4 and later ignore that key and use %s (%s)",
+			text.Cell(c.BinDirs), text.Cell(c.NewerBinDirs), c.File),
+		Fix: "with containerd 2.1 or later, replace bin_dir with bin_dirs",
 	}
 }
 

@@ -51,6 +51,21 @@ func TestFindRuntime(t *testing.T) {
 			},
 			"/etc/cni/net.d /a,/b",
 		},
+		"bin_dir in version 3": {
+			files{main: "version = 3\n" + v3 + "bin_dir = '/a'"}, "/etc/cni/net.d /a or /opt/cni/bin loopback",
+		},
+		"bin_dir beside bin_dirs": {
+			files{main: "version = 4\n" + v3 + "bin_dir = '/a'\nbin_dirs = ['/b']"}, "/etc/cni/net.d /a or /b loopback",
+		},
+		"bin_dir in an import": {
+			files{main: "version = 3\nimports = ['conf.d/*']", dropIn: v3 + "bin_dir = '/a'"},
+			"/etc/cni/net.d /a or /opt/cni/bin loopback",
+		},
+		"bin_dir that changes nothing": {files{main: "version = 3\n" + v3 + "bin_dir = '/opt/cni/bin/'"}, usual},
+		"bin_dir that an import replaces": {
+			files{main: "version = 3\nimports = ['conf.d/*']\n" + v3 + "bin_dir = '/a'", dropIn: v3 + "bin_dirs = ['/b']"},
+			"/etc/cni/net.d /b loopback",
+		},
 		"table of another version": {
 			files{main: "version = 3\n[plugins.\"io.containerd.grpc.v1.cri\".cni]\nbin_dir = '/a'"}, usual,
 		},
@@ -88,6 +103,9 @@ func TestFindRuntime(t *testing.T) {
 		}
 		found := FindRuntime(root)
 		got := filepath.ToSlash(text.Cell(found.ConfDirs) + " " + text.Cell(found.BinDirs))
+		if found.NewerBinDirs != nil {
+			got += " or " + filepath.ToSlash(text.Cell(found.NewerBinDirs))
+		}
 		switch {
 		case found.File == "":
 			got = "none"

@@ -22,6 +22,10 @@ type Runtime struct {
 	ConfDirs, BinDirs []string
 	RunsLoopback      bool
 	Doubt             error // why the runtime may use other values
+
+	// NewerBinDirs replaces BinDirs since containerd 2.4, which ignores bin_dir in the runtime plugin's table. It is nil
+	// if all versions use the same directories.
+	NewerBinDirs []string
 }
 
 func defaultRuntime() Runtime {
@@ -133,6 +137,18 @@ func (f containerdFile) section() *criSection {
 	}
 }
 
+// newerSection is like section, for containerd 2.4. It migrates the bin_dir of older tables, but ignores that of V3.
+func (f containerdFile) newerSection() *criSection {
+	section := f.section()
+	if section == nil || section != f.Plugins.V3 {
+		return section
+	}
+
+	newer := *section
+	newer.CNI.BinDir = ""
+	return &newer
+}
+
 // readContainerd reads files and their imports in the order of containerd: each once, breadth first.
 // It ignores a containerd without CRI, such as Docker's.
 func readContainerd(root string, patterns ...string) Runtime {
@@ -145,6 +161,7 @@ func readContainerd(root string, patterns ...string) Runtime {
 
 	// containerd 2 merges the CRI sections of all files, whereas in containerd 1 a later one replaces the earlier ones.
 	merges := false
+	newer := defaultRuntime() // as containerd 2.4 reads the files
 	for i := 0; i < len(files); i++ {
 		var f containerdFile
 		if !c.decode(files[i], &f) {
@@ -159,6 +176,7 @@ func readContainerd(root string, patterns ...string) Runtime {
 			alone := defaultRuntime()
 			alone.apply(section)
 			c.apply(section)
+			newer.apply(f.newerSection())
 			if !merges && !slices.Equal(slices.Concat(c.ConfDirs, c.BinDirs), slices.Concat(alone.ConfDirs, alone.BinDirs)) {
 				c.Doubt = cmp.Or(c.Doubt,
 					fmt.Errorf("%s: replaces the directories of earlier files in containerd 1, but not in containerd 2", files[i]))
@@ -170,6 +188,10 @@ func readContainerd(root string, patterns ...string) Runtime {
 				files = append(files, path)
 			}
 		}
+	}
+
+	if !slices.Equal(newer.BinDirs, c.BinDirs) {
+		c.NewerBinDirs = newer.BinDirs
 	}
 	return c
 }
