@@ -311,9 +311,11 @@ deploy: releaser ## Build, install and test the network in the current cluster (
 releaser:
 	@CGO_ENABLED=0 $(NEWGO) build -C internal/tools/release -o $(CURDIR)/$(CACHE)/release .
 
-# Indirect dependencies follow as needed, because their newest versions need not fit together.
+# Indirect dependencies follow as needed, because their newest versions need not fit together. x/net and x/crypto are
+# exceptions: they stay compatible, and get security fixes that the direct dependencies take up only later.
 pins: ## Pin the newest Go and the newest dependencies for releases.
-	$(NEWGO) -C $(PINS) get toolchain@latest $$($(GO) list -m -f '{{if not (or .Main .Indirect)}}{{.Path}}@latest{{end}}' all)
+	$(NEWGO) -C $(PINS) get toolchain@latest golang.org/x/net@latest golang.org/x/crypto@latest \
+		$$($(GO) list -m -f '{{if not (or .Main .Indirect)}}{{.Path}}@latest{{end}}' all)
 	$(MAKE) tidy
 
 .PHONY: vulncheck
