@@ -1,6 +1,7 @@
 package repair_test
 
 import (
+	"context"
 	"net"
 	"net/netip"
 	"os"
@@ -165,6 +166,23 @@ func TestAnUnreachableRouteNeverHidesANetworkOfTheHost(t *testing.T) {
 	}, "ptp")
 }
 
+// An agent's engine observes before the Pod CIDRs are known.
+func TestAnUnreachableRouteGoesIfTheHostJoinedItsNetworkMeanwhile(t *testing.T) {
+	onNode(t, func(t *testing.T, n *node) {
+		n.keep()()
+		n.ip("addr add 10.1.9.1/16 dev uplink")
+
+		n.keeper = repair.NewKeeper(repair.Config{Network: "pods"})
+		engine, err := reconcile.New(reconcile.Options{Targets: n.keeper.Targets(), Resync: -1})
+		require.NoError(t, err)
+		rig.Background(t, engine.Run, func(ctx context.Context) error { return n.keeper.Watch(ctx, engine.Trigger) })
+		rig.Repairs(t, engine)
+
+		n.keeper.SetConflist(n.conflist, n.podCIDRs)
+		n.awaitUnreachable("fd00:1::/64")
+	}, "ptp")
+}
+
 // Another node may get the Pod CIDR while no agent runs here.
 func TestALeftoverUnreachableRouteNeverWins(t *testing.T) {
 	onNode(t, func(t *testing.T, n *node) {
@@ -194,7 +212,9 @@ func TestAKeeperRemovesOnlyItsOwnUnreachableRoutes(t *testing.T) {
 		stop()
 		before := n.ip("route show table all type unreachable")
 
-		n.keep()()
+		stop = n.keep()
+		require.Zero(t, rig.Repairs(t, n.engine), "the other routes are not drift")
+		stop()
 		require.Equal(t, []string{"10.1.0.0/24", "10.1.0.0/24", "10.2.0.0/24", "fd00:1::/64"}, n.unreachable())
 
 		for range 2 {
