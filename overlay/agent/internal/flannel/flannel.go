@@ -226,7 +226,7 @@ func (c Config) Apply(ctx context.Context, t overlay.Topology, carries bool) (St
 	}
 
 	if s.Found() {
-		if err := s.steer(podCIDRs(t), c.Step == Beside); err != nil {
+		if err := s.steer(t, c.Step == Beside); err != nil {
 			return s, err
 		}
 	}

@@ -6,10 +6,12 @@ import (
 	"context"
 	"errors"
 	"net/netip"
+
+	"github.com/cnikit/cnikit/overlay"
 )
 
 func (*State) readRoutes(map[netip.Addr]netip.Prefix) error { return errors.ErrUnsupported }
-func (State) steer(map[netip.Addr]netip.Prefix, bool) error { return errors.ErrUnsupported }
+func (State) steer(overlay.Topology, bool) error            { return errors.ErrUnsupported }
 func (State) removeLinks() error                            { return errors.ErrUnsupported }
 func sendsByFlannel(string) error                           { return errors.ErrUnsupported }
 func findRules() []string                                   { return nil }
