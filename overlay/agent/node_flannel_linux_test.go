@@ -16,9 +16,10 @@ import (
 
 // These tests build the state of flanneld by hand. TestFromFlannel in internal/test/e2e has the real one.
 
-func TestFromFlannelAndBack(t *testing.T) {
-	long(t)
-	c := newFlannelCluster(t, 2, flannelVXLAN)
+func TestFromFlannelAndBack(t *testing.T) { eachFlannelProtocol(t, testFromFlannelAndBack) }
+
+func testFromFlannelAndBack(t *testing.T, protocol string) {
+	c := newFlannelCluster(t, 2, flannelVXLAN, protocol)
 	a, b := c.hosts[0], c.hosts[1]
 	r := a.check(t, exitFindings, a.fileFlags()...)
 	r.require(t, "fail", "flannel", finding{
@@ -45,11 +46,13 @@ func TestFromFlannelAndBack(t *testing.T) {
 
 		a.enterFlannelStep(t, "bypass", nextRemove)
 		a.awaitRouteVia(t, c.pods[1], "cnikit.5000")
-		a.do(t, "ip route replace 10.244.2.0/24 via 10.244.2.0 dev flannel.1 onlink") // flanneld restarts
+		c.routeByFlannel(t, 0) // flanneld restarts
 		a.awaitRouteVia(t, c.pods[1], "cnikit.5000")
 
 		a.enterFlannelStep(t, "beside", nextBypass)
 		a.awaitRouteVia(t, c.pods[1], "flannel.1", "flannel-v6.1")
+		c.awaitFlannelRoutes(t, a)
+
 		a.enterFlannelStep(t, "bypass", nextRemove)
 		b.enterFlannelStep(t, "bypass", nextRemove)
 
@@ -69,7 +72,7 @@ func TestFromFlannelAndBack(t *testing.T) {
 
 		for i, h := range c.hosts {
 			h.enterFlannelStep(t, "beside", "is not on this node")
-			c.startFlannel(t, i, flannelVXLAN)
+			c.startFlannel(t, i)
 			h.awaitOutput(t, "sysctl -n net.ipv4.conf.flannel/1.rp_filter", "2", 1)
 		}
 
@@ -79,8 +82,9 @@ func TestFromFlannelAndBack(t *testing.T) {
 
 		a.start(t, "-flannel=beside")
 		for i, h := range c.hosts {
-			c.routeByFlannel(t, i, flannelVXLAN) // beside our IPv6 routes, the kernel refuses flannel's
+			c.routeByFlannel(t, i) // beside our IPv6 routes, the kernel refuses flannel's
 			h.awaitRouteVia(t, c.pods[1-i], "flannel.1", "flannel-v6.1")
+			c.awaitFlannelRoutes(t, h)
 		}
 
 		for _, h := range c.hosts {
@@ -99,9 +103,10 @@ func TestFromFlannelAndBack(t *testing.T) {
 	assert.Contains(t, a.do(t, "cat "+a.path("flannel/young")), `"type":"host-local"`)
 }
 
-func TestFromFlannelWithHostGW(t *testing.T) {
-	long(t)
-	c := newFlannelCluster(t, 2, flannelHostGW)
+func TestFromFlannelWithHostGW(t *testing.T) { eachFlannelProtocol(t, testFromFlannelWithHostGW) }
+
+func testFromFlannelWithHostGW(t *testing.T, protocol string) {
+	c := newFlannelCluster(t, 2, flannelHostGW, protocol)
 	a, b := c.hosts[0], c.hosts[1]
 	subnet := filepath.Join(a.run, "flannel", "subnet.env")
 	require.NoError(t, os.Mkdir(filepath.Dir(subnet), 0o700))
@@ -118,8 +123,12 @@ func TestFromFlannelWithHostGW(t *testing.T) {
 		a.do(t, "sysctl net.ipv4.conf.eth0.rp_filter=2")
 		a.awaitRouteVia(t, c.pods[1], "cnikit.5000")
 
+		c.routeByFlannel(t, 0) // flanneld restarts, and deletes our routes
+		a.awaitRouteVia(t, c.pods[1], "cnikit.5000")
+
 		a.enterFlannelStep(t, "beside", nextBypass)
 		a.awaitRouteVia(t, c.pods[1], "eth0")
+		c.awaitFlannelRoutes(t, a)
 
 		a.stop(t)
 		assert.Contains(t, a.uninstall(t, exitOK, "-flannel=beside"), "removed interface cnikit.5000")
@@ -130,7 +139,7 @@ func TestFromFlannelWithHostGW(t *testing.T) {
 		b.start(t, "-flannel=remove") // host-gw does not need anything to receive
 		a.enterFlannelStep(t, "remove", podsLeft)
 		b.awaitFlannelCheck(t, podsLeft)
-		assert.NotContains(t, a.do(t, "ip route")+a.do(t, "ip -6 route"), "dev eth0 metric 33554432")
+		assert.NotContains(t, a.do(t, "ip route")+a.do(t, "ip -6 route"), "metric 33554432")
 		assert.NotContains(t, a.do(t, "nft list tables"), "flannel")
 		assert.NoFileExists(t, subnet)
 	})
@@ -143,6 +152,23 @@ func TestFromFlannelWithHostGW(t *testing.T) {
 	require.Eventually(t, func() bool { return !exists(a.path("flannel/old")) && !exists(a.path("bin/flannel")) },
 		patience, step)
 	a.awaitOutput(t, "ip link show cni0", "alias cnikit:bridge", 1)
+}
+
+// Node b is still a Node, but has lost its lease while node a's flanneld was down.
+func TestARouteThatFlanneldDeletesAsStaleIsNotHandedBack(t *testing.T) {
+	long(t)
+	c := newFlannelCluster(t, 2, flannelVXLAN, marked)
+	a, b := c.hosts[0], c.hosts[1]
+	b.enterFlannelStep(t, "beside", nextBypass)
+	a.enterFlannelStep(t, "bypass", nextRemove)
+	b.enterFlannelStep(t, "remove", podsLeft)
+
+	requireNoLoss(t, c.pods[0], c.pods[1], func() {
+		a.deleteStaleRoutes(t)
+		a.enterFlannelStep(t, "beside", "lacks routes to 2 Pod CIDRs")
+		a.stop(t)
+	})
+	assert.Contains(t, a.uninstall(t, exitFailed, "-flannel=beside"), "nothing is removed: flannel lacks 2 routes")
 }
 
 func TestFlannelIsRefused(t *testing.T) {

@@ -133,11 +133,13 @@ func TestASettingOfFlannelIsNamedBeforeAnyChange(t *testing.T) {
 // With DirectRouting, flannel has its device and routes over the uplink.
 func TestADirectRouteOfFlannelWithoutANodeDoesNotStopTheAgent(t *testing.T) {
 	t.Parallel()
-	h := flannelSetting{before: "ip route add 10.244.9.0/24 via 192.0.2.9"}.newHost(t)
-	h.start(t, "-flannel=bypass")
-	h.awaitStatus(t, isSettled)
-	pending := finding{Code: codes.FlannelPending, Text: []string{"only flannel routes 10.244.9.0/24"}}
-	h.check(t, exitOK).require(t, "note", "flannel", pending)
+	for _, protocol := range firstOrAll(t, []string{marked, unmarked}) {
+		h := flannelSetting{before: "ip route add 10.244.9.0/24 via 192.0.2.9 proto " + protocol}.newHost(t)
+		h.start(t, "-flannel=bypass")
+		h.awaitStatus(t, isSettled)
+		pending := finding{Code: codes.FlannelPending, Text: []string{"only flannel routes 10.244.9.0/24"}}
+		h.check(t, exitOK).require(t, "note", "flannel", pending)
+	}
 }
 
 func TestChecksumOffloadStaysOff(t *testing.T) {
@@ -180,8 +182,11 @@ func TestACorrectedNodeEndsARefusal(t *testing.T) {
 }
 
 func TestCheckKeepsFlannelWhileItIsNeeded(t *testing.T) {
-	long(t)
-	c := newFlannelCluster(t, 2, flannelVXLAN)
+	eachFlannelProtocol(t, testCheckKeepsFlannel)
+}
+
+func testCheckKeepsFlannel(t *testing.T, protocol string) {
+	c := newFlannelCluster(t, 2, flannelVXLAN, protocol)
 	a, b := c.hosts[0], c.hosts[1]
 	a.putSubnetEnv(t, "FLANNEL_NETWORK=10.244.0.0/16\nFLANNEL_SUBNET=10.244.1.1/24\n")
 	a.enterFlannelStep(t, "beside", "no subnet for the Pod CIDR fd00:1::/64")
@@ -195,7 +200,7 @@ func TestCheckKeepsFlannelWhileItIsNeeded(t *testing.T) {
 	assert.Empty(t, r.of("ok", "flannel"))
 
 	b.enterFlannelStep(t, "beside", nextBypass)
-	a.do(t, "ip route add 10.244.9.0/24 via 10.244.9.0 dev flannel.1 onlink")
+	a.do(t, "ip route add 10.244.9.0/24 via 10.244.9.0 dev flannel.1 onlink proto "+protocol)
 	a.awaitFlannelCheck(t, "only flannel routes 10.244.9.0/24")
 	a.do(t, "ip route del 10.244.9.0/24")
 	a.awaitFlannelCheck(t, nextRemove)

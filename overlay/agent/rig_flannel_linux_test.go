@@ -4,6 +4,7 @@ import (
 	"fmt"
 	"net/netip"
 	"os"
+	"regexp"
 	"strings"
 	"testing"
 	"time"
@@ -20,6 +21,30 @@ const (
 	flannelHostGW flannelBackend = "host-gw"
 )
 
+// These are the protocols of flanneld's routes, in the notation of ip-route(8).
+const (
+	unmarked = "boot" // before v0.29
+	marked   = "77"
+)
+
+// eachFlannelProtocol runs a long test with each protocol.
+func eachFlannelProtocol(t *testing.T, test func(t *testing.T, protocol string)) {
+	long(t)
+	for _, protocol := range []string{unmarked, marked} {
+		t.Run("proto "+protocol, func(t *testing.T) {
+			t.Parallel()
+			test(t, protocol)
+		})
+	}
+}
+
+// A flannelCluster imitates flanneld on each node.
+type flannelCluster struct {
+	*cluster
+	backend  flannelBackend
+	protocol string
+}
+
 // flannelConflist has a placeholder for the directory of the leases.
 const flannelConflist = `{"name": "cnikit", "plugins": [{"type": "flannel", "ipam": {"dataDir": "LEASES"}}, {"type": "portmap"}]}`
 
@@ -28,8 +53,8 @@ func (h *host) putFlannel(t *testing.T, conflist string) {
 }
 
 // newFlannelCluster returns nodes with flannel, a strict reverse path filter on its links, and a pod on each.
-func newFlannelCluster(t *testing.T, size int, backend flannelBackend) *cluster {
-	c := newCluster(t, size)
+func newFlannelCluster(t *testing.T, size int, backend flannelBackend, protocol string) *flannelCluster {
+	c := &flannelCluster{cluster: newCluster(t, size), backend: backend, protocol: protocol}
 	c.publish(t)
 	for i, h := range c.hosts {
 		require.NoError(t, os.Remove(h.path("bin")))
@@ -41,12 +66,12 @@ func newFlannelCluster(t *testing.T, size int, backend flannelBackend) *cluster 
 			ip link add cni0 up address 02:00:00:00:0c:0%d type bridge
 			ip addr add 10.244.%[1]d.1/24 dev cni0
 			ip addr add fd00:%[1]d::1/64 dev cni0 nodad`, i+1)
-		c.startFlannel(t, i, backend)
+		c.startFlannel(t, i)
 		c.pods = append(c.pods, h.addFlannelPod(t, i+1))
 	}
 
 	for i := range c.hosts {
-		c.routeByFlannel(t, i, backend)
+		c.routeByFlannel(t, i)
 		if backend == flannelVXLAN {
 			c.routeIPv6ByFlannel(t, i)
 		}
@@ -56,11 +81,11 @@ func newFlannelCluster(t *testing.T, size int, backend flannelBackend) *cluster 
 }
 
 // startFlannel makes the files, rules and devices of a node.
-func (c *cluster) startFlannel(t *testing.T, i int, backend flannelBackend) {
+func (c *flannelCluster) startFlannel(t *testing.T, i int) {
 	h := c.hosts[i]
 	h.putFlannel(t, flannelConflist)
 	h.put(t, "bin/flannel", "")
-	if backend == flannelHostGW {
+	if c.backend == flannelHostGW {
 		h.do(t, "nft add table ip flannel-ipv4")
 		return
 	}
@@ -78,31 +103,72 @@ func (c *cluster) startFlannel(t *testing.T, i int, backend flannelBackend) {
 }
 
 // routeByFlannel writes the entries for the other nodes, except the IPv6 routes into the tunnel.
-func (c *cluster) routeByFlannel(t *testing.T, i int, backend flannelBackend) {
+func (c *flannelCluster) routeByFlannel(t *testing.T, i int) {
 	h := c.hosts[i]
 	for peer := 1; peer <= len(c.hosts); peer++ {
 		switch {
 		case peer == i+1:
 			continue
-		case backend == flannelHostGW:
-			h.runScript(t, "ip route add 10.244.%d.0/24 via 192.0.2.%[1]d\nip route add fd00:%[1]d::/64 via 2001:db8::%[1]d",
-				peer)
+		case c.backend == flannelHostGW:
+			c.routeDirectly(t, h, fmt.Sprintf("10.244.%d.0/24", peer), fmt.Sprint("192.0.2.", peer))
+			c.routeDirectly(t, h, fmt.Sprintf("fd00:%d::/64", peer), fmt.Sprint("2001:db8::", peer))
 			continue
 		}
 		h.runScript(t, `
-			bridge fdb add 02:00:00:00:04:0%d dev flannel.1 dst 192.0.2.%[1]d self permanent
-			bridge fdb add 02:00:00:00:06:0%[1]d dev flannel-v6.1 dst 2001:db8::%[1]d self permanent
-			ip neigh add 10.244.%[1]d.0 lladdr 02:00:00:00:04:0%[1]d dev flannel.1 nud permanent
-			ip neigh add fd00:%[1]d:: lladdr 02:00:00:00:06:0%[1]d dev flannel-v6.1 nud permanent
-			ip route replace 10.244.%[1]d.0/24 via 10.244.%[1]d.0 dev flannel.1 onlink`, peer)
+			bridge fdb replace 02:00:00:00:04:0%d dev flannel.1 dst 192.0.2.%[1]d self permanent
+			bridge fdb replace 02:00:00:00:06:0%[1]d dev flannel-v6.1 dst 2001:db8::%[1]d self permanent
+			ip neigh replace 10.244.%[1]d.0 lladdr 02:00:00:00:04:0%[1]d dev flannel.1 nud permanent
+			ip neigh replace fd00:%[1]d:: lladdr 02:00:00:00:06:0%[1]d dev flannel-v6.1 nud permanent
+			ip route replace 10.244.%[1]d.0/24 via 10.244.%[1]d.0 dev flannel.1 onlink proto %[2]s`, peer, c.protocol)
 	}
 }
 
+// routeDirectly writes a route as the backend host-gw does, which looks only at the first route to a destination. It
+// deletes that route if it is not its own, and accepts its own with any metric.
+func (c *flannelCluster) routeDirectly(t *testing.T, h *host, cidr, gateway string) {
+	ip := "ip -4 -N route "
+	if strings.Contains(cidr, ":") {
+		ip = "ip -6 -N route "
+	}
+	first := func() string {
+		route, _, _ := strings.Cut(h.do(t, ip+"show "+cidr), "\n")
+		return route
+	}
+	own := cidr + " via " + gateway + " dev eth0 "
+
+	route := first()
+	if route != "" && !strings.HasPrefix(route, own) {
+		h.do(t, ip+"del "+cidr)
+		route = first()
+	}
+
+	lacksMark := c.protocol == marked && !strings.Contains(route, " proto "+marked+" ")
+	if !strings.HasPrefix(route, own) || lacksMark {
+		h.do(t, ip+"replace "+own+"proto "+c.protocol)
+	}
+}
+
+// deleteStaleRoutes does what flanneld does at its start since v0.29, if no other node has a lease. It deletes the
+// routes that are marked or lead into its tunnel, with any metric, and leaves their neighbor entries.
+func (h *host) deleteStaleRoutes(t *testing.T) {
+	route := regexp.MustCompile(`(?m)^(\S+/(?:24|64)) via \S+ dev (flannel\S+|\S+ proto 77) `)
+	for _, m := range route.FindAllStringSubmatch(h.do(t, "ip -4 -N route", "ip -6 -N route"), -1) {
+		h.do(t, "ip route del "+m[1]+" dev "+m[2])
+	}
+}
+
+// awaitFlannelRoutes waits until flannel has one route of each family to the other node, with its protocol.
+func (c *flannelCluster) awaitFlannelRoutes(t *testing.T, h *host) {
+	t.Helper()
+	h.awaitOutput(t, "ip route show table all proto "+c.protocol, " via ", 2)
+}
+
 // routeIPv6ByFlannel adds the IPv6 routes into flannel's tunnel.
-func (c *cluster) routeIPv6ByFlannel(t *testing.T, i int) {
+func (c *flannelCluster) routeIPv6ByFlannel(t *testing.T, i int) {
 	for peer := 1; peer <= len(c.hosts); peer++ {
 		if peer != i+1 {
-			c.hosts[i].runScript(t, "ip route add fd00:%d::/64 via fd00:%[1]d:: dev flannel-v6.1 onlink", peer)
+			c.hosts[i].runScript(t, "ip route add fd00:%d::/64 via fd00:%[1]d:: dev flannel-v6.1 onlink proto %[2]s",
+				peer, c.protocol)
 		}
 	}
 }

@@ -51,7 +51,7 @@ func (j journey) newMatrix(t *testing.T) *matrix {
 	m := &matrix{stages: [2]stage{first, first}, whole: testenv.Scale(t, 1) > 1}
 	if first.byFlannel {
 		cnitest.NeedRoot(t)
-		m.cluster = newFlannelCluster(t, 2, flannelVXLAN)
+		m.cluster = newFlannelCluster(t, 2, flannelVXLAN, marked).cluster
 	} else {
 		m.cluster = newWireGuardCluster(t)
 	}
