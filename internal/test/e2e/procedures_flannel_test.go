@@ -64,6 +64,7 @@ func TestFromFlannel(t *testing.T) {
 			).Replace(manifest)
 			require.NoError(t, os.WriteFile(filepath.Join(o.dir, "kube-flannel.yml"), []byte(configured), 0o600))
 			o.migrate(t)
+			o.testDrain(t)
 			for name, b := range o.blocks {
 				assert.True(t, o.ran[name] || b.page != flannelPage, "the block %q has not run", name)
 			}
@@ -164,6 +165,14 @@ func (o *migration) migrate(t *testing.T) {
 		assert.NotContains(t, withoutStaleProxyChains(left), "cnikit", n.Name())
 	}
 	requireStreams(t, old)
+}
+
+// testDrain covers only the first step of a migration with a drain, because the nodes cannot reboot.
+func (o *migration) testDrain(t *testing.T) {
+	o.run(t, "flannel drain")
+
+	assert.Empty(t, o.shell(t, "kubectl get pods -o name"))
+	assert.Len(t, strings.Fields(o.shell(t, "kubectl -n kube-flannel get pods -o name")), len(o.nodes))
 }
 
 // requireStreams is requireAllPairs without the largest packet, because flannel-v6.1 has a smaller MTU than the pods.
