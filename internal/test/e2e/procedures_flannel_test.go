@@ -190,8 +190,16 @@ func requireStreams(t *testing.T, pods []*pod) {
 func (o *migration) advance(t *testing.T) {
 	o.run(t, "flannel bypass")
 	o.awaitStep(t, flannelBypassed, device)
+
+	// At its start, flanneld deletes a demoted route to a subnet without a lease, and keeps the others.
+	shellOn(t, o.nodes[0], fmt.Sprintf("ip route add 10.244.200.0/24 via %v proto 77 metric 33554432", o.nodes[1].Addr()))
 	o.run(t, "flannel again")
 	o.awaitStep(t, flannelBypassed, device)
+	o.awaitMarkedRoutes(t, " metric 33554432")
+
+	o.run(t, "flannel back")
+	o.awaitMarkedRoutes(t, "")
+
 	o.goBack(t)
 	o.run(t, "flannel bypass")
 	o.awaitStep(t, flannelBypassed, device)
@@ -203,6 +211,24 @@ func (o *migration) advance(t *testing.T) {
 		assert.NotRegexp(t, `(?i)flannel|subnet.env|metric 33554432`,
 			shellOn(t, n, "ip link; ip route; ip -6 route; nft list ruleset; ls /etc/cni/net.d; ls /run/flannel"), n.Name())
 	}
+}
+
+// awaitMarkedRoutes waits until each node has one IPv4 route with flanneld's protocol to each other node, and no more.
+// metric is in the notation of ip-route(8), which omits the metric 0.
+func (o *migration) awaitMarkedRoutes(t *testing.T, metric string) {
+	t.Helper()
+	route := regexp.MustCompile(`(?m)^\S+ via \S+ dev \S+` + metric + `( onlink)? *$`)
+
+	await(t, "routes with protocol 77"+metric, func() string {
+		for _, n := range o.nodes {
+			routes := shellOn(t, n, "ip -4 route show proto 77")
+			peers := len(o.nodes) - 1
+			if len(route.FindAllString(routes, -1)) != peers || strings.Count(routes, " via ") != peers {
+				return n.Name() + ": " + routes
+			}
+		}
+		return ""
+	})
 }
 
 // goBack returns to the first step. With host-gw an agent may restore its IPv6 route before flanneld writes its own.
