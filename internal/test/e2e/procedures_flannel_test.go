@@ -191,7 +191,8 @@ func (o *migration) advance(t *testing.T) {
 	o.run(t, "flannel bypass")
 	o.awaitStep(t, flannelBypassed, device)
 
-	// At its start, flanneld deletes a demoted route to a subnet without a lease, and keeps the others.
+	// At its start, flanneld deletes a demoted route to a subnet without a lease, and keeps the others. With vxlan
+	// that takes 100 seconds, because it first retries the IPv6 route to each of the two other nodes.
 	shellOn(t, o.nodes[0], fmt.Sprintf("ip route add 10.244.200.0/24 via %v proto 77 metric 33554432", o.nodes[1].Addr()))
 	o.run(t, "flannel again")
 	o.awaitStep(t, flannelBypassed, device)
