@@ -50,10 +50,6 @@ func (n *node) setAgent(state string) {
 // changeRelease rolls the node back to the last release, or upgrades it from there.
 func (n *node) changeRelease() {
 	n.release = 1 - n.release
-	n.oldPlugins = true
-	if strings.HasPrefix(n.diskFault, "run") {
-		n.setDisk("")
-	}
 	n.setAgent("restart")
 }
 
@@ -151,10 +147,6 @@ const diskScript = `
 `
 
 func (n *node) setDisk(fault string) {
-	// With a full /run, the plugins of 6379f573ef start a pod without the record of its rules, and a flush loses them.
-	if n.oldPlugins && strings.HasPrefix(fault, "run") {
-		fault = ""
-	}
 	n.diskFault = fault
 
 	// The kernel refuses to make a file system read-only while a program is writing to it.

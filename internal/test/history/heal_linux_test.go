@@ -76,7 +76,6 @@ func (h *history) forget() {
 
 	for _, n := range h.nodes {
 		n.lostDELs = false
-		n.oldPlugins = n.release != 0
 		n.noRules.end()
 		n.noRoutes.end()
 	}

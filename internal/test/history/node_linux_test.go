@@ -73,8 +73,6 @@ type node struct {
 	release   int // an index of history.images
 	diskFault string
 
-	oldPlugins bool // since the last healing, the node may have had the plugins of the last release
-
 	// These are guarded by history.mu.
 	noRules, noRoutes exposure
 	lostDELs          bool // since the node last healed

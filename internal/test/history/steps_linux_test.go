@@ -63,16 +63,14 @@ type generator struct {
 	*rand.Rand
 	sick   string          // the node that most steps of this episode hit, so that its faults overlap
 	starts map[string]step // the latest start of each pod
-	omits  string          // a value of Do or How that this history leaves out
 }
 
 func generate(seed int) []step {
 	g := &generator{Rand: rand.New(rand.NewPCG(uint64(seed), 0)), starts: map[string]step{}}
 
-	// Without its routes, a node with 6379f573ef sends the packets for its own pods unencrypted to its gateway.
 	backend := "vxlan"
 	if seed%3 == 0 {
-		backend, g.omits = "wireguard", pick(g, "release", "release", flushRoutes)
+		backend = "wireguard"
 	}
 
 	steps := []step{
@@ -105,9 +103,6 @@ func (g *generator) episode() (steps []step) {
 
 	for len(steps) < stepsPerEpisode {
 		s := g.step()
-		if g.omits != "" && slices.Contains([]string{s.Do, s.How}, g.omits) {
-			continue
-		}
 		s.Pause = pick(g, 0, 0, 20, 100, 400, 1000, 3000)
 		steps = append(steps, s)
 
