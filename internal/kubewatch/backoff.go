@@ -57,16 +57,39 @@ func (r *requests) backOff(ctx context.Context) bool {
 	}
 
 	// The probes have done the waiting. But a cheap probe doesn't prove that an overloaded server has room for a list.
-	if !apierrors.IsTooManyRequests(cause) {
-		r.backoff, end = backoff{}, began
-	}
-
-	if !r.urgent() {
-		spread := min(minSpread+time.Duration(r.objects.Load())*spreadPerObject, maxPause)
-		pause := max(time.Until(end), rand.N(spread))
-		sleepUntil(ctx, time.Now().Add(pause), r.urgent)
+	// Such a server may also answer 5xx instead of 429, so we trust a probe only once, until a watch has worked again.
+	if r.probeTrusted || apierrors.IsTooManyRequests(cause) {
+		r.finishPause(ctx, outage, began, end)
+	} else {
+		r.backoff, r.probeTrusted = backoff{}, true
+		r.spreadRestart(ctx, began)
 	}
 	return ctx.Err() == nil
+}
+
+// finishPause waits for the rest of a pause that a successful probe has not ended.
+func (r *requests) finishPause(ctx context.Context, outage *wait.Outage, began, end time.Time) {
+	answered := time.Now()
+
+	// Even an urgent watcher pauses as long as it would have without the probes.
+	wait.Sleep(ctx, min(time.Until(end), jitter(urgentPause)-time.Since(began)))
+	r.spreadRestart(ctx, end)
+
+	// We have not probed meanwhile, so we assume that an outage which another watcher has seen has lasted until now.
+	if outage.DownSince(answered) {
+		r.lastDown = time.Now()
+	}
+}
+
+// spreadRestart waits for a random time after an outage, and at least until end, unless the watcher is urgent.
+func (r *requests) spreadRestart(ctx context.Context, end time.Time) {
+	if r.urgent() {
+		return
+	}
+
+	spread := min(minSpread+time.Duration(r.objects.Load())*spreadPerObject, maxPause)
+	pause := max(time.Until(end), rand.N(spread))
+	sleepUntil(ctx, time.Now().Add(pause), r.urgent)
 }
 
 // sleepUntil returns at end, or earlier if wake says so. It polls at random times, so that nodes do not all retry at

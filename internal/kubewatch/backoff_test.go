@@ -1,13 +1,16 @@
 package kubewatch
 
 import (
+	"log/slog"
 	"net/http"
 	"strings"
 	"syscall"
 	"testing"
+	"testing/synctest"
 	"time"
 
 	"github.com/stretchr/testify/require"
+	corev1 "k8s.io/api/core/v1"
 
 	"github.com/cnikit/cnikit/internal/codes"
 	"github.com/cnikit/cnikit/internal/wait"
@@ -131,4 +134,161 @@ func TestAnotherWatchersOutageEndsTheBackOffUnlessOverloaded(t *testing.T) {
 			require.Equal(t, ends, s.failures[len(s.failures)-1].Err == nil, s.requests)
 		})
 	}
+}
+
+// sick answers like a server that has room only for probes, and fails one in three of those.
+func sick(answerTo func(request string) *answer) func(string) *answer {
+	probes := 0
+	return func(request string) *answer {
+		if !strings.HasPrefix(request, "VERSION") {
+			return answerTo(request)
+		}
+
+		probes++
+		if probes%3 == 0 {
+			return timedOut(request)
+		}
+		return nil
+	}
+}
+
+func timedOut(string) *answer { return refusal(http.StatusGatewayTimeout, "Timeout") }
+
+// plainLists returns the times of the plain lists. A watcher sends one in each attempt, after a streamed list has failed.
+func (s *server) plainLists() (times []time.Time) {
+	for i, request := range s.requests {
+		if strings.HasPrefix(request, "LIST") || strings.HasPrefix(request, "WHOLE") {
+			times = append(times, s.times[i])
+		}
+	}
+	return times
+}
+
+// requirePauses checks the time between the attempts of a watcher whose back-off has had the time to grow.
+func (s *server) requirePauses(t *testing.T, least, most time.Duration) {
+	t.Helper()
+	s.wait(5 * time.Minute)
+	s.requests, s.times = nil, nil
+	s.wait(10 * time.Minute)
+
+	times := s.plainLists()
+	require.Greater(t, len(times), 2)
+	for i := 1; i < len(times); i++ {
+		require.WithinRange(t, times[i], times[i-1].Add(least), times[i-1].Add(most))
+	}
+}
+
+func TestProbesOfASickServerDoNotShortenThePauses(t *testing.T) {
+	watches := func(a *answer) func(string) *answer {
+		return func(request string) *answer {
+			if strings.HasPrefix(request, "WATCH") || strings.HasPrefix(request, "STREAM") {
+				return a
+			}
+			return nil
+		}
+	}
+
+	for name, answerTo := range map[string]func(string) *answer{
+		"lists fail":          timedOut,
+		"connections break":   func(string) *answer { return &answer{Err: syscall.ECONNRESET} },
+		"watches fail":        watches(timedOut("")),
+		"watches end at once": watches(&answer{}),
+		"watches send errors": watches(&answer{Body: event("ERROR", status(http.StatusInternalServerError, "Failed"))}),
+	} {
+		eachWay(t, name, func(t *testing.T, s *server) {
+			s.shared = wait.WithOutages(t.Context())
+			s.start(t).interrupt(nil, sick(answerTo))
+			s.requirePauses(t, maxPause, 2*maxPause)
+		})
+	}
+}
+
+// Each successful list ends the failure, but its version is already too old for a watch.
+func TestAListAloneDoesNotRestoreTheTrustInProbes(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		lists := 0
+		s := &server{shared: wait.WithOutages(t.Context())}
+		s.start(t).interrupt(nil, sick(func(request string) *answer {
+			if strings.HasPrefix(request, "WATCH") {
+				return &answer{Body: event("ERROR", status(http.StatusGone, "Expired"))}
+			}
+
+			lists++
+			if lists%2 == 0 {
+				return timedOut(request)
+			}
+			return nil
+		}))
+		s.requirePauses(t, maxPause, 2*maxPause)
+	})
+}
+
+func TestProbesOfASickServerDoNotHurryAnUrgentWatcher(t *testing.T) {
+	eachWay(t, "", func(t *testing.T, s *server) {
+		s.shared = wait.WithOutages(t.Context())
+		s.urgent.Store(true)
+		s.start(t).interrupt(nil, sick(timedOut))
+		s.requirePauses(t, urgentPause, 2*urgentPause)
+	})
+}
+
+// awaitAttempt returns shortly after the watcher's next plain list, when its next pause has begun.
+func (s *server) awaitAttempt() {
+	for before := len(s.plainLists()); len(s.plainLists()) == before; {
+		s.wait(100 * time.Millisecond)
+	}
+}
+
+func TestRecoveryWhenASickServerIsRestarted(t *testing.T) {
+	const restart = 10 * time.Second
+	for name, c := range map[string]struct {
+		urgent bool
+		within time.Duration
+	}{
+		"nobody waits": {false, 2*maxPause + settleTime - restart},
+		"a pod waits":  {true, 2*urgentPause + settleTime},
+	} {
+		eachWay(t, name, func(t *testing.T, s *server) {
+			s.shared = wait.WithOutages(t.Context())
+			s.start(t).interrupt(nil, sick(timedOut))
+			s.wait(5 * time.Minute)
+			s.awaitAttempt()
+
+			s.interrupt(nil, during(restart, "", &answer{Err: syscall.ECONNREFUSED}))
+			s.wait(restart)
+			s.urgent.Store(c.urgent)
+			s.wait(c.within)
+			s.requireWatching(t)
+
+			// The watch has worked, so the next probe resets the back-off, which is still at its limit.
+			s.wait(settleTime)
+			s.urgent.Store(false)
+			s.interrupt(nil, during(time.Second, "", &answer{Err: syscall.ECONNREFUSED}))
+			s.wait(time.Second + recovery)
+			s.requireWatching(t)
+		})
+	}
+}
+
+// The server may have been restored from a backup while the watcher paused.
+func TestALongOutageDuringAKeptPauseCausesAList(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		s := (&server{}).serve(t)
+		resource := Resource{Version: "v1", Kind: "Pod", Name: "pods"}
+		client, err := newClient(s.api.Config(), resource, &corev1.Pod{}, slog.New(slog.DiscardHandler))
+		require.NoError(t, err)
+
+		// A probe has been trusted already, and the next pause lasts at least maxPause.
+		r := &requests{Resource: resource, client: client, probeTrusted: true}
+		r.backoff = backoff{pause: maxPause, last: time.Now()}
+		ctx := wait.WithOutages(t.Context())
+		require.NoError(t, r.interrupted(ctx, unanswered{syscall.ECONNREFUSED}))
+		s.interrupt(nil, during(time.Second/2, "", timedOut("")))
+
+		// Only another watcher sees the server fail again.
+		time.AfterFunc(5*time.Second, func() {
+			wait.OutageOf(ctx, s.api.Config().Host).Wait(ctx, func(time.Duration) time.Duration { return urgentPause })
+		})
+		require.Error(t, r.awaitResume(ctx))
+	})
 }

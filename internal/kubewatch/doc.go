@@ -11,7 +11,8 @@
 //   - The API server's resource version is checked before a watch is resumed, because etcd may have been restored
 //     from a backup.
 //   - Watchers whose context is from wait.WithOutages sit out an outage together: one cheap request probes the API
-//     server, and its success restarts them all.
+//     server, and its success restarts them all. It resets a watcher's back-off only once, until that watch has
+//     worked again.
 //   - Each request waits for the Retry-After of the last response.
 //   - Failures, and a first list that is late, are reported with a fix.
 //   - The CA file is read before each request.

@@ -39,6 +39,7 @@ type requests struct {
 	brokenWatches int       // the number of watches in a row that ended at once or with an error
 	failed        bool      // the last watch has failed, and is resumed after a pause
 	rested        bool      // that pause is over, but a list has to follow instead
+	probeTrusted  bool      // a probe has reset the back-off, and no watch has worked since
 	lastDown      time.Time // when the API server last failed a probe
 	backoff       backoff
 }

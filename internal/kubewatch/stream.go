@@ -204,7 +204,8 @@ func (s *stream) relayEvents(from string) error {
 		case <-s.ctx.Done():
 			return nil
 		case <-settled:
-			result, s.brokenWatches = nil, 0
+			result = nil
+			s.watchWorks()
 			s.health.clearFailure()
 		case event, open := <-s.source.ResultChan():
 			if !open {
@@ -216,9 +217,13 @@ func (s *stream) relayEvents(from string) error {
 				return err
 			}
 			if object.GetResourceVersion() != from {
-				result, s.brokenWatches = nil, 0
+				result = nil
+				s.watchWorks()
 			}
 			s.sendEvent(event)
 		}
 	}
 }
+
+// watchWorks forgets the broken watches, and lets the next successful probe reset the back-off.
+func (s *stream) watchWorks() { s.brokenWatches, s.probeTrusted = 0, false }
