@@ -111,8 +111,49 @@ func (g *generator) episode() (steps []step) {
 			steps = append(steps, step{Do: "restart", Name: g.podOn(s.Node, openNamespace), Pause: 4000})
 		}
 	}
+
+	// This comes last, because a restart of the agent would hide what its lists have missed.
+	if g.IntN(2) == 0 {
+		steps = append(steps, g.missedChanges(pick(g, nodeNames...))...)
+	}
 	return append(steps, step{Do: "heal"})
 }
+
+// missedChanges deletes objects and changes labels while a node's watches are down, and then expires the watches. Its
+// agent gets no events, so only its next lists tell it what is gone. By chance, this would almost never happen.
+//
+// The steps create the policies that they delete, so that the cluster does not run out of them.
+func (g *generator) missedChanges(node string) []step {
+	namespaced, cluster := g.extraPolicy(g.networkPolicy), g.extraPolicy(g.clusterPolicy)
+
+	return []step{
+		{Do: "api", Node: node, How: "up"},
+		{Do: "policy", Policy: namespaced},
+		{Do: "policy", Policy: cluster, Pause: 1000},
+
+		{Do: "api", Node: node, How: "down"},
+		{Do: "policy", Policy: deletion(namespaced)},
+		{Do: "policy", Policy: deletion(cluster)},
+		{Do: "stop", Name: g.pod(), How: forced},
+		{Do: "label", Name: g.pod(), How: pick(g, apps...)},
+		{Do: "team", Name: pick(g, namespaces...), How: pick(g, teams...), Pause: pick(g, 0, 1000)},
+
+		{Do: "api", Node: node, How: "expire"},
+	}
+}
+
+// extraPolicy returns a policy that has rules, and a name that no other step uses.
+func (g *generator) extraPolicy(next func() policy) (p policy) {
+	for len(p.Rules) == 0 {
+		p = next()
+	}
+
+	p.Name = "third"
+	return p
+}
+
+// deletion returns the policy without its rules, which deletes it.
+func deletion(p policy) policy { return policy{Namespace: p.Namespace, Name: p.Name, Tier: p.Tier} }
 
 func pick[T any](g *generator, choices ...T) T { return choices[g.IntN(len(choices))] }
 
