@@ -154,7 +154,7 @@ func sick(answerTo func(request string) *answer) func(string) *answer {
 
 func timedOut(string) *answer { return refusal(http.StatusGatewayTimeout, "Timeout") }
 
-// plainLists returns the times of the plain lists. A watcher sends one in each attempt, after a streamed list has failed.
+// plainLists returns the times of the plain lists. Each attempt sends one, after its streamed list has failed.
 func (s *server) plainLists() (times []time.Time) {
 	for i, request := range s.requests {
 		if strings.HasPrefix(request, "LIST") || strings.HasPrefix(request, "WHOLE") {
