@@ -103,19 +103,56 @@ func (c *Conn) readSets() (map[string]Set, error) {
 }
 
 // Update writes the difference between two contents of the table. It replaces the whole table if from is not active, or
-// has another type for a set, or a chain that drops by its policy. Either is one transaction.
+// has another type for a set, or a chain that drops by its policy. Either changes the verdicts in one transaction.
+// After an error, the table may have new sets that no rule uses.
 func (c *Conn) Update(from, to Table) error {
-	b := c.Batch()
-	if from.canUpdateTo(to) {
-		b.create(from, to)
-		b.fill(from, to)
-		b.prune(from, to)
-	} else {
-		b.add(unix.NFT_MSG_NEWTABLE, unix.NLM_F_CREATE) // so that the table exists for the deletion
-		b.DeleteTable()
-		b.Declare(to)
+	if !from.canUpdateTo(to) {
+		return c.replace(to)
 	}
+
+	from, err := c.addRangeSets(from, to)
+	if err != nil {
+		return err
+	}
+
+	b := c.Batch()
+	b.create(from, to)
+	b.fill(from, to)
+	b.prune(from, to)
 	return b.Commit()
+}
+
+// replace deletes the table and writes it again, in one transaction.
+func (c *Conn) replace(to Table) error {
+	b := c.Batch()
+	b.add(unix.NFT_MSG_NEWTABLE, unix.NLM_F_CREATE) // so that the table exists for the deletion
+	b.DeleteTable()
+	b.Declare(to)
+	return b.Commit()
+}
+
+// addRangeSets writes the new sets of ranges in a transaction of their own, and returns from with these sets.
+//
+// Some kernels, such as 6.18.44, show packets the ranges of a transaction only at the end of its commit, when its rules
+// are already in force. A new rule would find a new set empty until then, and let pass what it should drop.
+func (c *Conn) addRangeSets(from, to Table) (Table, error) {
+	b := c.Batch()
+	sets := make(map[string]Set, len(from.Sets))
+	maps.Copy(sets, from.Sets)
+
+	for name, s := range to.Sets {
+		isMap := s.Type.Jumps || s.Type.Counts // its values may not exist yet
+		if _, exists := from.Sets[name]; exists || !s.Type.Ranges || isMap {
+			continue
+		}
+
+		b.addSet(unix.NLM_F_EXCL, name, s.Type)
+		b.AddElements(name, elementsOf(s.Keys, s.Comments)...)
+		sets[name] = s
+	}
+
+	from.Sets = sets
+	return from, b.Commit()
 }
 
 // canUpdateTo reports whether the table can be changed in place.

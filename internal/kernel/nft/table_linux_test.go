@@ -1,9 +1,11 @@
 package nft
 
 import (
+	"net/netip"
 	"testing"
 
 	"github.com/stretchr/testify/require"
+	"golang.org/x/sys/unix"
 
 	"github.com/cnikit/cnikit/internal/kernel/nlmsg"
 	"github.com/cnikit/cnikit/internal/test/testenv"
@@ -33,4 +35,32 @@ func TestGrowingSetIsReadWhole(t *testing.T) {
 		require.NoError(t, err)
 		require.True(t, have.Equal(want), "round %d: %d keys", round, len(have.Sets["set"].Keys))
 	}
+}
+
+// Only some kernels show packets an empty set, so this test checks the order of the transactions instead.
+func TestNewRangesAreCommittedBeforeTheirRules(t *testing.T) {
+	w := newWatched(t, 0)
+	span := Range{First: netip.MustParseAddr("10.0.0.0"), Last: netip.MustParseAddr("10.0.0.255")}
+	ranges := Set{Type: SetType{Ranges: true}.Of(Dest4), Keys: RangeKeys([]Range{span}, 32)}
+	dropping := func(set string) Table {
+		rule := NewRule("drop", Is(Family, unix.NFPROTO_IPV4), In(set, Dest4), Drop())
+		return Table{
+			Active: true, Sets: map[string]Set{"ranges": ranges, "addresses": addresses(1)},
+			Chains: map[string]Chain{"base": {Hook: Filter(Forward, 0), Rules: []Rule{rule}}},
+		}
+	}
+	requireContent := func(want Table) {
+		t.Helper()
+		have, err := w.writer.Read()
+		require.NoError(t, err)
+		require.True(t, have.Equal(want), "%+v", have)
+	}
+
+	require.Error(t, w.writer.Update(w.content, dropping("missing")))
+	prepared := w.content
+	prepared.Sets = map[string]Set{"s": addresses(0), "ranges": ranges}
+	requireContent(prepared)
+
+	require.NoError(t, w.writer.Repair(w.content, dropping("ranges")))
+	requireContent(dropping("ranges"))
 }
