@@ -208,6 +208,6 @@ func TestCheckDoubtsAnIgnoredBinDir(t *testing.T) {
 	r.require(t, "note", "runtime", finding{Code: codes.CheckSkipped, Text: []string{"/dead"}})
 
 	r = check(exitFindings, "conf_dir = '/net.d'\nbin_dir = '/elsewhere'")
-	r.require(t, "fail", "runtime", finding{Code: codes.RuntimeDirectory, Subject: "-bin-dir"})
+	r.require(t, "fail", "runtime", finding{Code: codes.RuntimeDirectory, Text: []string{"/elsewhere or /opt/cni/bin"}})
 	r.require(t, "note", "runtime", doubt)
 }

@@ -184,10 +184,16 @@ func (d *Doctor) checkRuntime() {
 		return
 	}
 
-	differs := func(flag, ours string, theirs []string) reconcile.Findings {
+	// newer has the directories of later versions of the runtime, if they differ. What is wrong with both is a fault.
+	differs := func(flag, ours string, theirs, newer []string) reconcile.Findings {
 		isOurs := func(dir string) bool { return host.SameFile(filepath.Join(d.HostRoot, dir), ours) }
-		if ours == "" || slices.ContainsFunc(theirs, isOurs) {
+		if ours == "" || slices.ContainsFunc(slices.Concat(theirs, newer), isOurs) {
 			return nil
+		}
+
+		used := text.Cell(theirs)
+		if newer != nil {
+			used += " or " + text.Cell(newer)
 		}
 
 		fix := "use the runtime's directory in the flag, or as the volume's hostPath"
@@ -196,21 +202,22 @@ func (d *Doctor) checkRuntime() {
 		}
 		return reconcile.Findings{{
 			Code: codes.RuntimeDirectory, Subject: flag,
-			Message: fmt.Sprintf("%s=%s: the runtime uses %s (%s)", flag, ours, text.Cell(theirs), c.File),
+			Message: fmt.Sprintf("%s=%s: the runtime uses %s (%s)", flag, ours, used, c.File),
 			Fix:     fix,
 		}}
 	}
 
 	good := fmt.Sprintf("uses %s and %s (%s)", text.Cell(c.ConfDirs), text.Cell(c.BinDirs), c.File)
-	binDirs := c.BinDirs
 	if c.NewerBinDirs != nil {
 		d.Note("runtime", ignoredBinDir(c))
 		good = fmt.Sprintf("reads conflists from %s (%s)", text.Cell(c.ConfDirs), c.File)
-		binDirs = slices.Concat(binDirs, c.NewerBinDirs) // what is wrong with every version is still a fault
 	}
-	d.Check("runtime", good,
-		slices.Concat(differs("-conf-dir", d.Files.Dir, c.ConfDirs), differs("-bin-dir", d.Files.BinDir, binDirs))...)
+	d.Check("runtime", good, slices.Concat(
+		differs("-conf-dir", d.Files.Dir, c.ConfDirs, nil),
+		differs("-bin-dir", d.Files.BinDir, c.BinDirs, c.NewerBinDirs),
+	)...)
 
+	binDirs := slices.Concat(c.BinDirs, c.NewerBinDirs)
 	switch {
 	case !c.RunsLoopback || host.HasPlugin(d.HostRoot, binDirs, conflist.LoopbackType):
 	case d.Files.Installed(d.HostRoot, binDirs):
@@ -225,7 +232,8 @@ func ignoredBinDir(c host.Runtime) reconcile.Finding {
 	return reconcile.Finding{
 		Code: codes.CheckSkipped,
 		Message: fmt.Sprintf("cannot determine the runtime's plugin directory: bin_dir is %s, "+
-			"but containerd 2.4 and later ignore that key and use %s (%s)",
+			"but containerd 2.4 and later ignore that key and use %s (%s), "+
+			"and no pod starts if the plugins are in the wrong one",
 			text.Cell(c.BinDirs), text.Cell(c.NewerBinDirs), c.File),
 		Fix: "with containerd 2.1 or later, replace bin_dir with bin_dirs",
 	}
