@@ -23,6 +23,7 @@ type unreachableRoutes struct {
 	opaque.Table[string, unreachableState]
 	network  string
 	podCIDRs atomic.Pointer[[]netip.Prefix]
+	withheld atomic.Pointer[[]netip.Prefix] // the Pod CIDRs that got no route at the last read
 }
 
 // unreachableState is the desired or the observed state of a network's unreachable routes.
@@ -32,19 +33,40 @@ type unreachableState struct {
 	// onLink has the networks and gateways of the host that overlap a Pod CIDR. It is only observed. ptp works in such
 	// a Pod CIDR, and the host still reaches its neighbors there, so it gets no route.
 	onLink []netip.Prefix
+
+	withheldBefore []netip.Prefix // at the read before this one
+}
+
+// allowed returns those Pod CIDRs whose route would hide nothing of the host.
+func (s unreachableState) allowed(podCIDRs []netip.Prefix) []netip.Prefix {
+	return slices.DeleteFunc(slices.Clone(podCIDRs), func(cidr netip.Prefix) bool {
+		return slices.ContainsFunc(s.onLink, cidr.Overlaps)
+	})
 }
 
 // changesFor returns the routes that an observed state lacks for these Pod CIDRs, and those that have to go.
 func (s unreachableState) changesFor(podCIDRs []netip.Prefix) (add, remove []netip.Prefix) {
-	want := slices.DeleteFunc(slices.Clone(podCIDRs), func(cidr netip.Prefix) bool {
-		return slices.ContainsFunc(s.onLink, cidr.Overlaps)
-	})
+	want := s.allowed(podCIDRs)
 	return without(want, s.routes), without(s.routes, want)
+}
+
+// followsHost reports whether a route has to come or go only because the host has left or joined a network.
+func followsHost(desired, observed unreachableState) bool {
+	add, remove := observed.changesFor(desired.routes)
+	return len(without(add, observed.withheldBefore)) == 0 && len(without(remove, desired.routes)) == 0
+}
+
+func (s unreachableState) String() string {
+	if len(s.routes) == 0 {
+		return "no routes"
+	}
+	return fmt.Sprint("routes to ", s.routes)
 }
 
 func newUnreachableRoutes(network string) *unreachableRoutes {
 	u := &unreachableRoutes{network: network}
 	u.podCIDRs.Store(new([]netip.Prefix))
+	u.withheld.Store(new([]netip.Prefix))
 
 	options := reconcile.TableOptions[string, unreachableState]{
 		Phase: phase,
@@ -52,7 +74,7 @@ func newUnreachableRoutes(network string) *unreachableRoutes {
 			add, remove := observed.changesFor(desired.routes)
 			return len(add) == 0 && len(remove) == 0
 		},
-		Format: func(network string, s unreachableState) string { return fmt.Sprint(network, ": ", s.routes) },
+		Expected: followsHost,
 	}
 	u.Table = reconcile.NewTable("unreachable routes", unreachableStore{u}, options)
 	return u
@@ -88,9 +110,21 @@ func (u *unreachableRoutes) metric() int {
 	return 1<<30 + int(crc32.ChecksumIEEE([]byte(u.network))%(1<<24))
 }
 
+// read returns the state of the kernel, as far as it concerns these Pod CIDRs.
+func (u *unreachableRoutes) read(podCIDRs []netip.Prefix) (unreachableState, error) {
+	has, err := readUnreachable(u.metric(), podCIDRs)
+	if err != nil {
+		return has, err
+	}
+
+	withheld := without(podCIDRs, has.allowed(podCIDRs))
+	has.withheldBefore = *u.withheld.Swap(&withheld)
+	return has, nil
+}
+
 // converge gives these Pod CIDRs their routes, and deletes the network's other ones.
 func (u *unreachableRoutes) converge(podCIDRs []netip.Prefix) error {
-	has, err := readUnreachable(u.metric(), podCIDRs)
+	has, err := u.read(podCIDRs)
 	if err != nil {
 		return err
 	}
@@ -104,7 +138,7 @@ type unreachableStore struct{ *unreachableRoutes }
 
 // Observe implements [reconcile.Store].
 func (s unreachableStore) Observe(context.Context) (map[string]unreachableState, error) {
-	has, err := readUnreachable(s.metric(), *s.podCIDRs.Load())
+	has, err := s.read(*s.podCIDRs.Load())
 	if errors.Is(err, nl.ErrPartial) {
 		err = fmt.Errorf("%w: %w", reconcile.ErrPartial, err)
 	}

@@ -76,6 +76,7 @@ func TestUnreachableRoutesAreRepaired(t *testing.T) {
 
 		n.ip("route del unreachable 10.1.0.0/24", "route del unreachable fd00:1::/64")
 		n.awaitUnreachable("10.1.0.0/24", "fd00:1::/64")
+		require.NotZero(t, rig.Repairs(t, n.engine))
 
 		// The kernel keeps the IPv6 route on the loopback link, and deletes it when that link loses IPv6.
 		n.ip("link set lo down")
@@ -160,6 +161,7 @@ func TestAnUnreachableRouteNeverHidesANetworkOfTheHost(t *testing.T) {
 			n.awaitUnreachable(v4, v6)
 			n.ip(c.object)
 			n.awaitUnreachable(c.want...)
+			require.Zero(t, rig.Repairs(t, n.engine), "a change of the host's networks is not drift")
 			stop()
 			n.ip(remove)
 		}
@@ -224,8 +226,9 @@ func TestAKeeperRemovesOnlyItsOwnUnreachableRoutes(t *testing.T) {
 
 		// The upgrade notes give these commands for an uninstaller that leaves the routes.
 		n.keep()()
-		n.ip("route flush proto 157")
-		batch(t, []string{"route flush proto 157"}, "-6")
+		for _, family := range []string{"-4", "-6"} {
+			batch(t, []string{"route flush proto 157"}, family)
+		}
 		require.Equal(t, "unreachable 10.1.0.0/24 metric 7", strings.TrimSpace(n.ip("route show table all type unreachable")))
 	}, "ptp")
 }
