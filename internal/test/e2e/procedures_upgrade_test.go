@@ -95,6 +95,7 @@ func (o *operator) testFirstRelease(t *testing.T) {
 		o.upgradeManifest(t)
 		o.goBack(t, released)
 		for _, n := range o.nodes {
+			o.runOn(t, "remove unreachable routes", n, ".")
 			o.runOn(t, "after the first version", n, ".")
 			require.NotContains(t, shellOn(t, n, "nft list tables"), "cnikit")
 		}
