@@ -44,6 +44,8 @@ func withStandIns(t *testing.T) string {
 	for _, program := range []string{"kubectl", "helm", "kind"} {
 		tools.write(program, standIn)
 	}
+	tools.write("calls", "") // a command may fail before it runs any of them
+
 	t.Setenv("PATH", tools.root+":"+os.Getenv("PATH"))
 	t.Setenv("KINDNET", "")
 	t.Setenv("FAIL", "")
