@@ -115,6 +115,7 @@ func New(c Config) (*Backend, error) {
 
 	// The blackholes and the guard don't wait for the device, because they must hold while it is missing. They come after
 	// the routes, so that they don't drop another backend's packets before the device takes over or after it hands over.
+	// Only the guard for this node's own Pod CIDRs is written earlier, along with the first peer.
 	b.blackholes = batch.Table("wireguard blackholes", s.blackholes, reconcile.TableOptions[netip.Prefix, blackhole]{
 		Phase: 5, After: start, DeleteFloor: floor,
 	})

@@ -107,26 +107,35 @@ func (g *guard) layout(prefixSets map[prefixSet]bool) nft.Table {
 // elements must show up so that the table gets removed.
 func (g *guard) observe(context.Context) (seen map[guarded]struct{}, err error) {
 	err = g.withTable(func(table *nft.Conn) error {
-		has, err := table.Read()
-		if err != nil {
+		if err := g.read(table); err != nil {
 			return err
 		}
 
-		g.prefixSets, g.present = map[prefixSet]bool{}, map[guarded]struct{}{}
-		for name, set := range has.Sets {
-			if s, ok := parseSetName(name); ok {
-				g.recordSet(s, set.Keys)
-			}
-			has.Sets[name] = nft.Set{Type: set.Type} // without elements, like the layout
-		}
-
-		g.intact = has.Equal(g.layout(g.prefixSets))
 		if g.intact || g.kernel.config.ReceiveOnly {
 			seen = maps.Clone(g.present)
 		}
 		return nil
 	})
 	return seen, err
+}
+
+// read records what the table has.
+func (g *guard) read(table *nft.Conn) error {
+	has, err := table.Read()
+	if err != nil {
+		return err
+	}
+
+	g.prefixSets, g.present = map[prefixSet]bool{}, map[guarded]struct{}{}
+	for name, set := range has.Sets {
+		if s, ok := parseSetName(name); ok {
+			g.recordSet(s, set.Keys)
+		}
+		has.Sets[name] = nft.Set{Type: set.Type} // without elements, like the layout
+	}
+
+	g.intact = has.Equal(g.layout(g.prefixSets))
+	return nil
 }
 
 // recordSet records a set and its elements. It skips keys that no packet can match.
@@ -157,14 +166,47 @@ func (g *guard) write(_ context.Context, writes []reconcile.Write[guarded, struc
 		}
 
 		// Exempt our own Pod CIDRs in the same transaction, or a pod range would drop traffic to local pods.
-		for _, cidr := range g.kernel.wanted.localNode().PodCIDRs {
-			own := guarded{Prefix: cidr, Own: true}
-			if _, present := g.present[own]; !present {
-				elements = append(elements, own)
-			}
-		}
-		return g.add(table.Batch(), elements)
+		return g.add(table.Batch(), append(elements, g.missingOwn()...))
 	})
+}
+
+// missingOwn returns the elements for this node's Pod CIDRs that the table lacks.
+func (g *guard) missingOwn() (missing []guarded) {
+	for _, cidr := range g.kernel.wanted.localNode().PodCIDRs {
+		own := guarded{Prefix: cidr, Own: true}
+		if _, present := g.present[own]; !present {
+			missing = append(missing, own)
+		}
+	}
+	return missing
+}
+
+// protectOwnPods writes the elements for this node's Pod CIDRs ahead of the guard's phase. They must be in force before
+// the device has a peer: after a reboot, the node has no route to its former pods, and would pass the decrypted packets
+// for them on to its gateway. Unlike the other elements, they drop no packets that another backend could deliver.
+func (g *guard) protectOwnPods() error {
+	if g.kernel.config.ReceiveOnly {
+		return nil
+	}
+
+	err := g.withTable(func(table *nft.Conn) error {
+		if len(g.missingOwn()) == 0 {
+			return nil
+		}
+
+		// The table may be unread yet, and add would then replace it.
+		if err := g.read(table); err != nil {
+			return err
+		}
+		if missing := g.missingOwn(); len(missing) > 0 {
+			return g.add(table.Batch(), missing)
+		}
+		return nil
+	})
+	if errors.Is(err, errors.ErrUnsupported) { // the guard's target reports that the kernel has no nftables
+		return nil
+	}
+	return err
 }
 
 // add adds elements to the guard's sets in one transaction, along with any sets and rules that they need.

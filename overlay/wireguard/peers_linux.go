@@ -3,6 +3,7 @@ package wireguard
 import (
 	"context"
 	"errors"
+	"fmt"
 	"maps"
 	"net"
 	"net/netip"
@@ -55,6 +56,12 @@ func (k *kernel) observedPeer(p wgtypes.Peer) peer {
 func (k *kernel) writePeers(ctx context.Context, writes []reconcile.Write[wgtypes.Key, peer]) error {
 	if _, _, err := k.requireDevice(); err != nil {
 		return err
+	}
+
+	if writes[0].Op != reconcile.Remove {
+		if err := k.guard.protectOwnPods(); err != nil {
+			return fmt.Errorf("guard the Pod CIDRs of this node: %w", err)
+		}
 	}
 
 	own, _ := parseKey(k.ownKey())
