@@ -15,25 +15,33 @@ import (
 // It also lets packets to 127.0.0.1 in, so it is on only while the table has the rule that drops these.
 const routeLocalnet = "ipv4/conf/route_localnet"
 
+// loopbackAddr returns the address of a container that must be reachable from 127.0.0.1, if there is one.
+func loopbackAddr(targets []nat.Target) (netip.Addr, bool) {
+	loopback := netip.MustParseAddr("127.0.0.1")
+	hasLoopback := func(r addrSet) bool { return len(r.within(nat.Range{First: loopback, Last: loopback})) > 0 }
+	atLoopback := func(p nat.PortMapping) bool { return hasLoopback(p.At) }
+
+	for _, t := range targets {
+		if t.Addr.Is4() && hasLoopback(t.Masquerade) && slices.ContainsFunc(t.Ports, atLoopback) {
+			return t.Addr, true
+		}
+	}
+	return netip.Addr{}, false
+}
+
 // loopbackLink returns the node's interface to a container that must be reachable from 127.0.0.1.
 // It returns "" if no container must be, or if the node does not have a route to it.
 func (n node) loopbackLink(targets []nat.Target) (string, error) {
-	loopback := netip.MustParseAddr("127.0.0.1")
-	hasLoopback := func(r addrSet) bool { return len(r.within(nat.Range{First: loopback, Last: loopback})) > 0 }
-
-	for _, t := range targets {
-		if !t.Addr.Is4() || !hasLoopback(t.Masquerade) ||
-			!slices.ContainsFunc(t.Ports, func(p nat.PortMapping) bool { return hasLoopback(p.At) }) {
-			continue
-		}
-
-		link, err := n.LinkTo(t.Addr)
-		if err != nil && !isUnreachable(err) {
-			return "", fmt.Errorf("find the interface to the container: %w", err)
-		}
-		return link.Name, nil
+	addr, ok := loopbackAddr(targets)
+	if !ok {
+		return "", nil
 	}
-	return "", nil
+
+	link, err := n.LinkTo(addr)
+	if err != nil && !isUnreachable(err) {
+		return "", fmt.Errorf("find the interface to the container: %w", err)
+	}
+	return link.Name, nil
 }
 
 // isUnreachable reports whether the error of a route lookup stands for no route, or one of the types unreachable,
@@ -43,11 +51,57 @@ func isUnreachable(err error) bool {
 	return slices.ContainsFunc(noRoute, func(errno error) bool { return errors.Is(err, errno) })
 }
 
-// openLoopback enables route_localnet, and records that for closeLoopback. The table must exist.
-func (n node) openLoopback(targets []nat.Target) error {
-	link, err := n.loopbackLink(targets)
-	if link == "" {
+// openLoopback enables route_localnet on the interface to the container. The table must exist.
+func (n node) openLoopback(r *request, targets []nat.Target) error {
+	addr, ok := loopbackAddr(targets)
+	if !ok {
+		return nil
+	}
+
+	routed, err := n.loopbackLink(targets)
+	if err != nil {
 		return err
+	}
+	if err := n.openLink(routed); err != nil {
+		return err
+	}
+
+	uplink, _ := n.LinkTo(nat.Elsewhere(addr)) // fails without a default route
+	if routed != "" && routed != uplink.Name {
+		return nil
+	}
+
+	// Another program may have flushed the route to the container. No later command would notice when it is back.
+	return n.openLink(n.gatewayLink(r))
+}
+
+// gatewayLink returns the node's end of the container's pair, or the bridge that this end is a port of. It returns ""
+// unless that interface has an IPv4 address: without one, the node is probably not meant to route to the container.
+func (n node) gatewayLink(r *request) string {
+	end := n.hostEnd(r)
+	if end.Index == 0 {
+		return ""
+	}
+
+	link, err := n.LinkByIndex(end.Index)
+	if err == nil && link.Master != 0 {
+		link, err = n.LinkByIndex(link.Master)
+	}
+	if err != nil {
+		return ""
+	}
+
+	addrs, _ := n.Named(link.Name).Addresses() // none after an error
+	if !slices.ContainsFunc(addrs, func(addr netip.Prefix) bool { return addr.Addr().Is4() }) {
+		return ""
+	}
+	return link.Name
+}
+
+// openLink enables route_localnet, and records that for closeLoopback. It does nothing for an empty name.
+func (n node) openLink(link string) error {
+	if link == "" {
+		return nil
 	}
 	if value, err := n.Named(link).Setting(routeLocalnet); err != nil || value == "1" {
 		return err
@@ -56,7 +110,7 @@ func (n node) openLoopback(targets []nat.Target) error {
 	if err := n.ports.NoteOpened(link); err != nil {
 		return err
 	}
-	_, err = n.Named(link).SetSetting(routeLocalnet, "1")
+	_, err := n.Named(link).SetSetting(routeLocalnet, "1")
 	return err
 }
 

@@ -164,7 +164,7 @@ func (n node) publish(ctx context.Context, r *request, targets []nat.Target) err
 			}
 		}
 
-		return n.openLoopback(targets)
+		return n.openLoopback(r, targets)
 	})
 }
 
