@@ -22,8 +22,12 @@ import (
 )
 
 const (
-	versionTimeout = 5 * time.Second  // for a plugin to answer VERSION
-	versionRetry   = 10 * time.Minute // pause before the next attempt after a failure, while the file does not change
+	versionTimeout = 5 * time.Second // for a plugin to answer VERSION
+
+	// The pause after a failure doubles while the file does not change. It starts short, because a busy host also causes
+	// timeouts.
+	minVersionPause = 15 * time.Second
+	maxVersionPause = 10 * time.Minute
 )
 
 // assumedVersions returns the assumed versions of a plugin that does not answer VERSION: all before 1.1.0, whose
@@ -45,12 +49,13 @@ type Versions struct {
 	known map[string]versionAnswer // by path
 }
 
-// versionAnswer caches an executable's answer to VERSION until the file changes. A failure expires after versionRetry.
+// versionAnswer caches an executable's answer to VERSION until the file changes. A failure expires after its pause.
 type versionAnswer struct {
 	file     disk.Identity
 	asked    time.Time
 	versions []string
 	err      error
+	pause    time.Duration
 }
 
 // NewVersions returns a Versions that searches the executable of a plugin in the directory that dir returns;
@@ -141,11 +146,16 @@ func (v *Versions) pluginVersions(ctx context.Context, plugin string) ([]string,
 
 	known, ok := v.known[path]
 	sameFile := ok && identified && known.file == file
-	if sameFile && (known.err == nil || v.now().Sub(known.asked) < versionRetry) {
+	if sameFile && (known.err == nil || v.now().Sub(known.asked) < known.pause) {
 		return known.versions, known.err
 	}
 
-	known = versionAnswer{file: file, asked: v.now()}
+	pause := minVersionPause
+	if sameFile {
+		pause = min(2*known.pause, maxVersionPause)
+	}
+
+	known = versionAnswer{file: file, asked: v.now(), pause: pause}
 	known.versions, known.err = askVersions(ctx, nil, dir, plugin)
 	if known.err != nil {
 		known.versions = assumedVersions()

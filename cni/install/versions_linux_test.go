@@ -91,9 +91,28 @@ func TestPluginsAreAskedOnceForEachFile(t *testing.T) {
 		require.NotContains(t, agree(), "1.1.0")
 	}
 	require.Equal(t, 3, asked(), "it has no answer")
-	versions.now = func() time.Time { return time.Now().Add(versionRetry) }
+	versions.now = func() time.Time { return time.Now().Add(maxVersionPause) }
 	agree()
 	require.Equal(t, 4, asked(), "it may have one later")
+}
+
+// A stall of the host must not cost the network STATUS and GC for long, but a plugin that hangs delays each attempt.
+func TestThePausesAfterAFailedVersionGrow(t *testing.T) {
+	dir := t.TempDir()
+	speaker(t, dir, "p", "")
+	versions := NewVersions(func(string) string { return dir })
+
+	var elapsed time.Duration
+	versions.now = func() time.Time { return time.Time{}.Add(elapsed) }
+
+	var attempts []int // seconds since the first
+	for ; elapsed < 40*time.Minute; elapsed += 5 * time.Second {
+		versions.Agree(t.Context(), []byte(`{"cniVersion":"1.1.0","name":"n","plugins":[{"type":"p"}]}`))
+		if os.Remove(filepath.Join(dir, "asked")) == nil {
+			attempts = append(attempts, int(elapsed.Seconds()))
+		}
+	}
+	require.Equal(t, []int{0, 15, 45, 105, 225, 465, 945, 1545, 2145}, attempts)
 }
 
 func TestAPluginThatCannotBeSeenSpeaksNoNewVersion(t *testing.T) {
