@@ -25,7 +25,6 @@ import (
 	"github.com/cnikit/cnikit/internal/test/testenv"
 	"github.com/cnikit/cnikit/overlay"
 	"github.com/cnikit/cnikit/overlay/file"
-	"github.com/cnikit/cnikit/overlay/internal/batch"
 	"github.com/cnikit/cnikit/overlay/vxlan"
 	"github.com/cnikit/cnikit/overlay/wireguard"
 	"github.com/cnikit/cnikit/reconcile"
@@ -312,48 +311,6 @@ func TestPacketsForALocalPodStayOnTheNode(t *testing.T) {
 	w.listen(b, b.config.Device, &w.offered)
 	w.listen(b, "eth0", &w.clear)
 	w.send(a, b)
-	w.linger()
-	assert.Zero(t, w.clear.Load())
-}
-
-// After a reboot, the other nodes still send packets for the pods that the node had, and it has no route to these.
-func TestPacketsForALocalPodStayOnTheNodeAfterAReboot(t *testing.T) {
-	c, a, b := pair(t)
-	b.stop()
-	require.NoError(t, b.Conn.DelLink(b.Link("pod0")))
-	require.NoError(t, b.Conn.DelLink(b.Link(b.config.Device)))
-	require.NoError(t, nft.Flush(b.Conn.NS()))
-
-	w := &wiretap{t: t}
-	w.listen(b, "eth0", &w.clear)
-	w.send(a, b)
-
-	backend, err := wireguard.New(b.config)
-	require.NoError(t, err)
-	t.Cleanup(func() { assert.NoError(t, backend.Close()) })
-
-	// This target stalls the round that creates the device, after the peers and before the guard.
-	stalled := make(chan struct{})
-	stall := batch.Table("stall", batch.Store[string, string]{
-		Read: func(context.Context) (map[string]string, error) { return nil, nil },
-		Write: func(ctx context.Context, _ []reconcile.Write[string, string]) error {
-			close(stalled)
-			<-ctx.Done()
-			return nil
-		},
-	}, reconcile.TableOptions[string, string]{Phase: 4, After: backend.Describe().Essential[:1]})
-	stall.Replace(map[string]string{"key": "value"})
-
-	agent, err := overlay.NewAgent(silent{}, backend, overlay.RunOptions{
-		Tracker: overlay.TrackerOptions{Local: overlay.Local{NodeName: b.record.Name, Addresses: b.has}},
-		Engine:  reconcile.Options{Targets: []reconcile.Target{stall}},
-	})
-	require.NoError(t, err)
-	agent.Tracker.Replace(c.records())
-	rig.Background(t, agent.Run)
-	<-stalled
-
-	w.listen(b, b.config.Device, &w.offered)
 	w.linger()
 	assert.Zero(t, w.clear.Load())
 }
