@@ -105,14 +105,19 @@ func TestThePausesAfterAFailedVersionGrow(t *testing.T) {
 	var elapsed time.Duration
 	versions.now = func() time.Time { return time.Time{}.Add(elapsed) }
 
-	var attempts []int // seconds since the first
-	for ; elapsed < 40*time.Minute; elapsed += 5 * time.Second {
-		versions.Agree(t.Context(), []byte(`{"cniVersion":"1.1.0","name":"n","plugins":[{"type":"p"}]}`))
-		if os.Remove(filepath.Join(dir, "asked")) == nil {
-			attempts = append(attempts, int(elapsed.Seconds()))
+	attemptsUntil := func(end time.Duration) (seconds []int) {
+		for ; elapsed < end; elapsed += 5 * time.Second {
+			versions.Agree(t.Context(), []byte(`{"cniVersion":"1.1.0","name":"n","plugins":[{"type":"p"}]}`))
+			if os.Remove(filepath.Join(dir, "asked")) == nil {
+				seconds = append(seconds, int(elapsed.Seconds()))
+			}
 		}
+		return seconds
 	}
-	require.Equal(t, []int{0, 15, 45, 105, 225, 465, 945, 1545, 2145}, attempts)
+	require.Equal(t, []int{0, 15, 45, 105, 225, 465, 945, 1545, 2145}, attemptsUntil(40*time.Minute))
+
+	speaker(t, dir, "p", " ")
+	require.Equal(t, []int{2400, 2415, 2445}, attemptsUntil(41*time.Minute), "a new file starts with short pauses")
 }
 
 func TestAPluginThatCannotBeSeenSpeaksNoNewVersion(t *testing.T) {
