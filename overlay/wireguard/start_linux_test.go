@@ -118,3 +118,15 @@ func TestPeersWaitWhileTheGuardCannotBeWritten(t *testing.T) {
 	require.NoError(t, owner.Wait())
 	a.reaches(b)
 }
+
+func TestReceiveOnlyAddsPeersWithoutAGuard(t *testing.T) {
+	t.Parallel()
+	c, _, b := pair(t)
+	b.stopWithDevice()
+	require.NoError(t, nft.Flush(b.Conn.NS()))
+
+	b.config.ReceiveOnly = true
+	b.startAndStall(c.records())
+	require.Len(t, b.device().Peers, 1)
+	require.NotContains(t, b.Run("nft list tables"), guardTable)
+}
