@@ -40,7 +40,7 @@ func (n *node) setAgent(state string) {
 
 	n.h.mu.Lock()
 	defer n.h.mu.Unlock()
-	for _, e := range []*exposure{&n.noRules, &n.noRoutes, &n.booting} {
+	for _, e := range []*exposure{&n.noRules, &n.noRoutes} {
 		if e.covers(time.Now()) {
 			e.extend(runs)
 		}

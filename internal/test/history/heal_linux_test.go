@@ -78,7 +78,6 @@ func (h *history) forget() {
 		n.lostDELs = false
 		n.noRules.end()
 		n.noRoutes.end()
-		n.booting.end()
 	}
 }
 
@@ -139,18 +138,9 @@ func (h *history) failedChecks() (wrong []string) {
 		if s.pod == nil {
 			continue
 		}
-		err := s.pod.check(s)
-		if err == nil {
-			continue
+		if err := s.pod.check(s); err != nil {
+			wrong = append(wrong, fmt.Sprintf("CHECK of %s: %v", s.pod, err))
 		}
-
-		// 058b865b2b omits route_localnet if a ptp pod loses its route during ADD: docs/run/upgrade-from-untagged.md,
-		// "From 058b865b2b or earlier".
-		if s.oldADD && s.node().plugin == "ptp" && strings.Contains(err.Error(), "route_localnet") {
-			h.note("CHECK excused by the last release", "%s: %v", s.pod, err)
-			continue
-		}
-		wrong = append(wrong, fmt.Sprintf("CHECK of %s: %v", s.pod, err))
 	}
 	return wrong
 }

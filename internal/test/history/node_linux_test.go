@@ -75,9 +75,7 @@ type node struct {
 
 	// These are guarded by history.mu.
 	noRules, noRoutes exposure
-	booting           exposure // until the agent must have finished its first round
-	ranLastRelease    bool     // since the boot
-	lostDELs          bool     // since the node last healed
+	lostDELs          bool // since the node last healed
 }
 
 // A machine is a node from one boot to the next.
@@ -138,11 +136,6 @@ func (n *node) boot() {
 	m.Isolate(t)
 	out, err := m.shell(bootScript, n.mac())
 	require.NoError(t, err, out)
-
-	n.h.mu.Lock()
-	n.booting.extend(false)
-	n.ranLastRelease = false
-	n.h.mu.Unlock()
 
 	m.api = n.h.api.Listen(m.NS.Do)
 	n.machine.Store(m)
@@ -214,10 +207,6 @@ func (n *node) agentProgram() string { return filepath.Join(n.h.images[n.release
 
 func (n *node) startAgent() {
 	t, m := n.h.t, n.machine.Load()
-
-	n.h.mu.Lock()
-	n.ranLastRelease = n.ranLastRelease || n.release != 0
-	n.h.mu.Unlock()
 
 	args := slices.Concat([]string{"-ec", containerScript, "sh", n.agentProgram(), "run"}, n.h.images[n.release].flags,
 		n.h.backendFlags, []string{"-node", n.name, "-plugin", n.plugin, "-bandwidth", "-kubeconfig", m.api.Kubeconfig()})

@@ -191,7 +191,6 @@ func (p *pod) setUp(s *sandbox) bool {
 	for _, link := range result.Interfaces {
 		s.links = append(s.links, link.Name)
 	}
-	s.oldADD = p.node.ranLastRelease
 	p.ips = append(p.ips, ips...)
 	if s.machine.ctx.Err() == nil {
 		s.start(ips)

@@ -30,7 +30,6 @@ type sandbox struct {
 	ips     []netip.Addr // IPv4 first
 	links   []string
 	started time.Time
-	oldADD  bool // the plugins may have been those of the last release
 
 	clients []*net.UDPConn // one for each IP; nil unless the sandbox runs
 	sockets []io.Closer

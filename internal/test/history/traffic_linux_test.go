@@ -182,12 +182,6 @@ func (h *history) judgeUnencrypted(source net.HardwareAddr, datagram []byte) {
 			return
 		}
 	}
-
-	// 058b865b2b adds its peers before its guard: docs/run/upgrade-from-untagged.md, "From 058b865b2b or earlier".
-	if n := f.to.node(); n.mac() == source.String() && n.ranLastRelease && n.booting.covers(sent) {
-		h.counts["unencrypted frames excused by the last release"]++
-		return
-	}
 	h.fail("unencrypted: %s sent a packet %s on the underlay", source, f)
 }
 
