@@ -26,7 +26,7 @@ override TESTFLAGS := $(if $(RUN),-run '$(RUN)') $(TESTFLAGS)
 
 # The modules that pin programs may need a newer Go than the SDK does; the go
 # command fetches it.
-NEWGO := GOTOOLCHAIN=auto $(GO)
+NEWGO = GOTOOLCHAIN=$$(scripts/toolchain.sh) $(GO)
 
 NESTED := $(wildcard internal/*/*/go.mod internal/*/*/*/go.mod)
 
@@ -107,7 +107,7 @@ lint: linter ## Run golangci-lint (built from internal/tools/linters).
 .PHONY: linter
 linter:
 	@mkdir -p $(CACHE)
-	@GOTOOLCHAIN=auto scripts/retry.sh $(GO) -C internal/tools/linters mod download
+	@GOTOOLCHAIN=$$(scripts/toolchain.sh) scripts/retry.sh $(GO) -C internal/tools/linters mod download
 	@CGO_ENABLED=0 $(NEWGO) build -C internal/tools/linters -o $(CURDIR)/$(CACHE)/golangci-lint github.com/golangci/golangci-lint/v2/cmd/golangci-lint
 
 .PHONY: build
@@ -289,13 +289,13 @@ bench: setup-bench ## Run the benchmarks (BENCH=regexp).
 
 .PHONY: figures
 figures: setup-bench ## Write the benchmarks page and its charts (root, an idle machine, 20 minutes).
-	$(GO) run ./internal/tools/figures -only '$(TABLES)'
+	$(NEWGO) run ./internal/tools/figures -only '$(TABLES)'
 	$(NEWGO) run -C internal/tools/charts .
 
 PINS := internal/tools/release/pins
 
 # The Go of the pins also builds the command, because the output of gzip depends on the version.
-release: NEWGO = GOTOOLCHAIN=$(shell sed -n 's/^go /go/p; s/^toolchain //p' $(PINS)/go.mod | tail -n 1) $(GO)
+release: NEWGO = GOTOOLCHAIN=$$(scripts/toolchain.sh --pinned) $(GO)
 
 # The recipes read these variables from the environment, so that the shell does not interpret their values.
 RELEASE_FLAGS := -version "$$VERSION" -registry "$$REGISTRY"

@@ -26,8 +26,9 @@ save_api() { # COMMIT
 	mv "$saved.$$" "$saved.api"
 }
 
-GOTOOLCHAIN=auto scripts/retry.sh go -C internal/tools/linters mod download
-GOTOOLCHAIN=auto go build -C internal/tools/linters -o "$work/" golang.org/x/exp/cmd/apidiff
+toolchain=$(scripts/toolchain.sh)
+GOTOOLCHAIN=$toolchain scripts/retry.sh go -C internal/tools/linters mod download
+GOTOOLCHAIN=$toolchain go build -C internal/tools/linters -o "$work/" golang.org/x/exp/cmd/apidiff
 write_api "$work/head.api"
 
 status=0

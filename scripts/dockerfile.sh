@@ -8,7 +8,8 @@ version=v0.0.1-dockerfile
 dir=$(mktemp -d)
 trap 'rm -rf "$dir"' EXIT
 
-export BUILDAH_ISOLATION=chroot GOTOOLCHAIN=auto
+GOTOOLCHAIN=$(scripts/toolchain.sh)
+export GOTOOLCHAIN BUILDAH_ISOLATION=chroot
 buildah() { command buildah --root "$dir/storage" --runroot "$dir/run" --storage-driver vfs "$@"; }
 
 scripts/retry.sh go -C $pins mod download
@@ -24,7 +25,7 @@ buildah config --env PATH=/go/bin:/bin --env GOMODCACHE=/modules --env GOCACHE=/
 buildah commit --quiet "$base" localhost/golang
 
 buildah build --pull-never -f examples/bridge-vxlan/deploy/Dockerfile -t localhost/cnikit \
-	--build-arg GO_IMAGE=localhost/golang --build-arg VERSION=$version \
+	--build-arg GO_IMAGE=localhost/golang --build-arg VERSION=$version --build-arg TOOLCHAIN="$GOTOOLCHAIN" \
 	-v "$(go -C $pins env GOROOT):/go:ro" -v "$(go env GOMODCACHE):/modules" -v "$(go env GOCACHE):/cache" .
 
 container=$(buildah from --pull-never localhost/cnikit)

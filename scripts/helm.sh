@@ -19,7 +19,7 @@ if [ ! -x "$cache/helm" ]; then
 	echo "helm: installing version $version into $cache" >&2
 	if ! command -v micromamba >/dev/null ||
 		! micromamba create -q -y -p "$dir/env" --override-channels -c conda-forge "kubernetes-helm==$version" >&2; then
-		GOBIN=$dir/env/bin GOTOOLCHAIN=auto GOFLAGS='' GOOS='' GOARCH='' CGO_ENABLED=0 \
+		GOBIN=$dir/env/bin GOTOOLCHAIN=$("$(dirname "$0")/toolchain.sh") GOFLAGS='' GOOS='' GOARCH='' CGO_ENABLED=0 \
 			"$(dirname "$0")/retry.sh" go install "helm.sh/helm/v4/cmd/helm@v$version" >&2
 	fi
 	mv -f "$dir/env/bin/helm" "$cache/helm" # whole or not at all

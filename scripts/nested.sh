@@ -14,5 +14,5 @@ for mod in internal/*/*/go.mod internal/*/*/*/go.mod; do
 	case $dir in internal/test/e2e/components | internal/test/e2e/clustersuite) continue ;; esac
 	echo "$dir: go $command"
 	# A nested module may need a newer Go than the SDK does; the go command fetches it.
-	GOTOOLCHAIN=auto go "$command" -C "$dir" "$@" ./...
+	GOTOOLCHAIN=$(scripts/toolchain.sh) go "$command" -C "$dir" "$@" ./...
 done

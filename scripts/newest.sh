@@ -8,7 +8,8 @@ trap 'rm -rf "$copy"' EXIT
 git clone --quiet --no-checkout . "$copy" # the long tests build earlier releases
 git ls-files -z | tar -c --null -T - | tar -x -C "$copy"
 cd "$copy"
-export GOTOOLCHAIN=auto CGO_ENABLED=0 # the newest may need a newer Go
+GOTOOLCHAIN=$(scripts/toolchain.sh) # the newest may need a newer Go
+export GOTOOLCHAIN CGO_ENABLED=0
 # Indirect dependencies follow as needed: on their own they may be ahead of any released Go.
 go list -m -f '{{if not (or .Main .Indirect)}}{{.Path}}@latest{{end}}' all | xargs scripts/retry.sh go get
 # Tests build cnitool, whose newer versions have dependencies of their own.

@@ -117,7 +117,7 @@ install() { # the missing packages
 # Fetch the required modules, and the Go of the nested modules, so that
 # builds and tests do not wait for the network. They report a module that is still missing.
 for mod in "${modules[@]}"; do
-	GOTOOLCHAIN=auto scripts/retry.sh go -C "${mod%go.mod}." mod download ||
+	GOTOOLCHAIN=$(scripts/toolchain.sh) scripts/retry.sh go -C "${mod%go.mod}." mod download ||
 		echo "setup: not all that $mod requires could be fetched" >&2
 done
 

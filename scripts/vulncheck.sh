@@ -13,7 +13,7 @@ if [[ ${VULNDB:-} = file://* && -z $(find "${VULNDB#file://}/" -name 'GO-*.json'
 fi
 
 # The checker can parse only the Go that it was built with, and reports on the standard library of the Go that it finds.
-GOTOOLCHAIN=$(sed -n 's/^go /go/p; s/^toolchain //p' $pins/go.mod | tail -n 1)
+GOTOOLCHAIN=$(scripts/toolchain.sh --pinned)
 export GOTOOLCHAIN CGO_ENABLED=0
 PATH=$(go env GOROOT)/bin:$PATH # one of its calls of go ignores GOTOOLCHAIN
 go build -C internal/tools/linters -o "$checker" golang.org/x/vuln/cmd/govulncheck

@@ -108,7 +108,7 @@ func TestInputsAreComplete(t *testing.T) {
 func tagsIn(t *testing.T, pkg, file, typ string) (names []string) {
 	t.Helper()
 	list := exec.Command(testenv.Tool(t, "go"), "list", "-C", "../../internal/test/interop", "-f", "{{.Dir}}", pkg)
-	list.Env = append(os.Environ(), "GOTOOLCHAIN=auto")
+	list.Env = append(os.Environ(), testenv.Toolchain())
 	dir, err := list.Output()
 	require.NoError(t, err)
 	tree, err := parser.ParseFile(token.NewFileSet(), filepath.Join(strings.TrimSpace(string(dir)), file), nil, 0)

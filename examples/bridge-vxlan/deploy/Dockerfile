@@ -12,7 +12,9 @@ ARG GO_IMAGE=golang:1
 FROM --platform=$BUILDPLATFORM ${GO_IMAGE} AS build
 WORKDIR /src
 COPY . .
-ENV CGO_ENABLED=0 GOTOOLCHAIN=auto GOFLAGS="-trimpath -buildvcs=false -mod=mod"
+# A version, such as go1.27.3, is the only Go that the build may download.
+ARG TOOLCHAIN=auto
+ENV CGO_ENABLED=0 GOTOOLCHAIN=${TOOLCHAIN} GOFLAGS="-trimpath -buildvcs=false -mod=mod"
 RUN go build -C internal/tools/release -o /release .
 # The default is the Go and the dependencies of a release. NEWEST=true takes the newest dependencies, and
 # NEWEST=false the lowest, which go.mod names.

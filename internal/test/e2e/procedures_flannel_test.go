@@ -77,8 +77,8 @@ func buildFlannel(t *testing.T) (manifest, file string) {
 	set, err := binaries.EnsureFlannel(t.Context(), binaries.Options{Log: t.Output()})
 	require.NoError(t, err)
 	here := &operator{dir: "flannel", vars: map[string]string{"FLANNELD": set.Path("flannel/flannel")}}
-	manifest = here.shell(t, `cat "$(GOTOOLCHAIN=auto go list -m -f '{{.Dir}}' github.com/flannel-io/flannel)"`+
-		"/Documentation/kube-flannel.yml")
+	module := testenv.Toolchain() + ` go list -m -f '{{.Dir}}' github.com/flannel-io/flannel`
+	manifest = here.shell(t, `cat "$(`+module+`)/Documentation/kube-flannel.yml"`)
 	daemon := image.Image{
 		Ref: find(t, `image: (\S+/flannel:\S+)`, manifest), Env: []string{"PATH=/bin"}, Links: map[string]string{},
 		Files: []image.File{

@@ -111,7 +111,7 @@ func (o *operator) commit(t *testing.T) string {
 // startRegistry starts a registry on the loopback of this machine, and gives it the same address on each node.
 // containerd accepts plain HTTP only on loopback.
 func (o *operator) startRegistry(t *testing.T) {
-	o.shell(t, `GOTOOLCHAIN=auto CGO_ENABLED=0 go build -C internal/tools/release -o "$TOOLS/release" .`)
+	o.shell(t, testenv.Toolchain()+` CGO_ENABLED=0 go build -C internal/tools/release -o "$TOOLS/release" .`)
 	registry := exec.CommandContext(t.Context(), filepath.Join(o.tools, "release"), "registry", "127.0.0.1:0")
 	out, err := registry.StdoutPipe()
 	require.NoError(t, err)

@@ -216,7 +216,7 @@ exec "$@"`
 		"-ginkgo.json-report=/run/suite/" + out}
 	args = append(args, selection(t, s, only)...)
 	run := exec.CommandContext(t.Context(), testenv.Tool(t, "unshare"), args...)
-	run.Env = append(os.Environ(), "ACK_GINKGO_DEPRECATIONS=2.34.0", "GOFLAGS=-trimpath", "GOTOOLCHAIN=auto")
+	run.Env = append(os.Environ(), "ACK_GINKGO_DEPRECATIONS=2.34.0", "GOFLAGS=-trimpath", testenv.Toolchain())
 	log, runErr := run.CombinedOutput()
 	data, err := os.ReadFile(filepath.Join(b.dir, out))
 	require.NoError(t, err, "%v\n%s", runErr, log)

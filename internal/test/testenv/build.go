@@ -55,8 +55,18 @@ func BuildTest(t testing.TB) string {
 func Peers(t testing.TB, pkgs ...string) string {
 	t.Helper()
 	peers := filepath.Dir(above(t, filepath.Join("internal", "test", "interop", "go.mod")))
-	env := []string{"GOTOOLCHAIN=auto"} // the programs may need a newer Go
+	env := []string{Toolchain()}
 	return filepath.Dir(buildPrograms(t, peers+" "+strings.Join(pkgs, " "), peers, env, pkgs...)[0])
+}
+
+// Toolchain returns the setting of GOTOOLCHAIN, as KEY=VALUE, for a go command in a nested module, which may need a
+// newer Go than the installed one. A version that the user has named wins, as in scripts/toolchain.sh.
+func Toolchain() string {
+	out, _ := exec.Command("go", "env", "GOTOOLCHAIN").Output() // the caller's own go command reports a fault
+	if setting := strings.TrimSpace(string(out)); strings.HasPrefix(setting, "go") {
+		return "GOTOOLCHAIN=" + setting
+	}
+	return "GOTOOLCHAIN=auto"
 }
 
 // Releases returns the commits and tags that this commit must stay compatible with, oldest first.

@@ -155,7 +155,7 @@ func (b benchmark) run(out io.Writer) error {
 
 	cmd := exec.Command("go", "test", "-C", b.dir, "-run", "^$", "-bench", b.pattern,
 		"-benchtime", fmt.Sprintf("%dx", b.count))
-	cmd.Env = append(os.Environ(), "CGO_ENABLED=0", "GOTOOLCHAIN=auto") // internal/test/interop may need a newer Go
+	cmd.Env = append(os.Environ(), "CGO_ENABLED=0")
 	cmd.Stdout, cmd.Stderr = out, os.Stderr
 	return cmd.Run()
 }

@@ -196,6 +196,22 @@ func TestImageComesWithItsChart(t *testing.T) {
 	require.Contains(t, manifest, "kind: Uncommitted")
 }
 
+func TestAGoVersionThatTheUserNamesReplacesThePinnedOne(t *testing.T) {
+	c := newClone(t)
+	installed := strings.Fields(runtime.Version())[0]
+	pins := read(t, c.root, pinsDir+"/go.mod")
+	c.write(pinsDir+"/go.mod", strings.Replace(pins, installed, "go1.99.1", 1))
+	t.Setenv("GOPROXY", "off")
+
+	t.Setenv("GOTOOLCHAIN", "local")
+	out, err := c.run("image", "-arch", runtime.GOARCH)
+	require.Error(t, err)
+	require.Contains(t, out, " with go1.99.1\n")
+
+	t.Setenv("GOTOOLCHAIN", installed)
+	require.Contains(t, c.must("image", "-arch", runtime.GOARCH), " with "+installed+"\n")
+}
+
 func TestDistRefuses(t *testing.T) {
 	c := newClone(t)
 	refused := func(want string, args ...string) {

@@ -217,7 +217,7 @@ func (j *job) bin(arch string) string {
 // toolchain.
 func (j *job) compile(ctx context.Context, p platform, dir string, packages ...string) (string, error) {
 	stamp := j.versionStamp(ctx)
-	modFile, toolchain, err := j.writeModule(stamp)
+	modFile, toolchain, err := j.writeModule(ctx, stamp)
 	if err != nil {
 		return "", err
 	}
@@ -240,7 +240,7 @@ func (j *job) compile(ctx context.Context, p platform, dir string, packages ...s
 
 // writeModule writes a copy of the pins that requires the SDK at a version. Go records that version in each program,
 // where the program itself, the agent's installer and image scanners read it.
-func (j *job) writeModule(version string) (file, toolchain string, err error) {
+func (j *job) writeModule(ctx context.Context, version string) (file, toolchain string, err error) {
 	text, err := os.ReadFile(j.path(pinsDir + "/go.mod"))
 	if err != nil {
 		return "", "", err
@@ -250,10 +250,9 @@ func (j *job) writeModule(version string) (file, toolchain string, err error) {
 		return "", "", err
 	}
 
-	if pins.Toolchain != nil {
-		toolchain = pins.Toolchain.Name
-	} else {
-		toolchain = "go" + pins.Go.Version // Go omits an equal toolchain
+	toolchain, err = j.toolchain(ctx, pins)
+	if err != nil {
+		return "", "", err
 	}
 
 	if err := pins.AddRequire(module, version); err != nil {
@@ -269,6 +268,25 @@ func (j *job) writeModule(version string) (file, toolchain string, err error) {
 		return "", "", err
 	}
 	return file, toolchain, os.WriteFile(filepath.Join(j.work, "pins.sum"), sums, 0o600)
+}
+
+// toolchain returns the name of the Go that builds the programs: the pinned one, unless the user's GOTOOLCHAIN names a
+// version, as in scripts/toolchain.sh.
+func (j *job) toolchain(ctx context.Context, pins *modfile.File) (string, error) {
+	setting, err := j.output(ctx, "go", "env", "GOTOOLCHAIN")
+	if err != nil {
+		return "", err
+	}
+
+	switch {
+	case strings.HasPrefix(setting, "go"):
+		version, err := j.output(ctx, "go", "-C", pinsDir, "env", "GOVERSION") // resolves a suffix such as +auto
+		name, _, _ := strings.Cut(version, " ")
+		return name, err
+	case pins.Toolchain != nil:
+		return pins.Toolchain.Name, nil
+	}
+	return "go" + pins.Go.Version, nil // Go omits an equal toolchain
 }
 
 // sumOfPrograms returns one checksum of the programs in the image.

@@ -83,7 +83,7 @@ func joinLicenses(dependencies []dependency) ([]byte, error) {
 }
 
 func (j *job) dependenciesOf(ctx context.Context, e executable) ([]dependency, error) {
-	modFile, toolchain, err := j.writeModule(j.version)
+	modFile, toolchain, err := j.writeModule(ctx, j.version)
 	if err != nil {
 		return nil, err
 	}

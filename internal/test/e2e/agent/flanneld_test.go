@@ -18,6 +18,7 @@ import (
 	metav1 "k8s.io/apimachinery/pkg/apis/meta/v1"
 
 	"github.com/cnikit/cnikit/examples/bridge-vxlan/plugins"
+	"github.com/cnikit/cnikit/internal/test/testenv"
 )
 
 const (
@@ -87,7 +88,7 @@ func (s *scene) buildAsReleased() {
 	build := func(module, cgo string, packages ...string) {
 		args := []string{"build", "-C", module, "-trimpath", "-buildvcs=false", "-ldflags=-s -w", "-o", s.bin}
 		cmd := exec.CommandContext(s.Context(), "go", append(args, packages...)...)
-		cmd.Env = append(os.Environ(), "GOTOOLCHAIN=auto", "CGO_ENABLED="+cgo)
+		cmd.Env = append(os.Environ(), testenv.Toolchain(), "CGO_ENABLED="+cgo)
 		out, err := cmd.CombinedOutput()
 		require.NoError(s, err, "%s", out)
 	}

@@ -16,6 +16,7 @@ import (
 	"time"
 
 	"github.com/cnikit/cnikit/internal/flock"
+	"github.com/cnikit/cnikit/internal/test/testenv"
 )
 
 // Options configure [Ensure].
@@ -175,7 +176,7 @@ func (s *Set) Path(name string) string {
 // buildEnv returns the environment of the go command. A module may need a newer Go than the
 // installed one, which the go command then downloads; the user's flags would change the result.
 func buildEnv() []string {
-	return append(os.Environ(), "CGO_ENABLED=0", "GOTOOLCHAIN=auto", "GOFLAGS=-mod=readonly", "GOWORK=off",
+	return append(os.Environ(), "CGO_ENABLED=0", testenv.Toolchain(), "GOFLAGS=-mod=readonly", "GOWORK=off",
 		"GOOS="+runtime.GOOS, "GOARCH="+runtime.GOARCH)
 }
 

@@ -4,6 +4,8 @@ module github.com/cnikit/cnikit/internal/test/e2e/flannel
 
 go 1.26.12
 
+toolchain go1.27.3
+
 tool (
 	github.com/flannel-io/flannel
 	github.com/flannel-io/flannel/cmd/install_conf
