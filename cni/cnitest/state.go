@@ -12,7 +12,6 @@ import (
 	"slices"
 	"strconv"
 	"strings"
-	"time"
 
 	"github.com/vishvananda/netlink"
 
@@ -53,7 +52,7 @@ func (n *Namespace) State(dirs ...string) (State, error) {
 
 func (n *Namespace) kernelState() (s State, _ error) {
 	err := n.withConn(func(c *nl.Conn) (err error) {
-		if err := awaitLocalRoutes(c); err != nil {
+		if err := c.AwaitLocalRoutes(); err != nil {
 			return err
 		}
 
@@ -77,45 +76,6 @@ func (n *Namespace) kernelState() (s State, _ error) {
 		s = append(s, "nft "+o.String())
 	}
 	return append(s, attached...), nil
-}
-
-// awaitLocalRoutes waits until the kernel has completed the new IPv6 addresses. A route that does not appear was
-// deleted, which is not an error: the state then shows that.
-func awaitLocalRoutes(c *nl.Conn) error {
-	const patience = 2 * time.Second
-	for start := time.Now(); time.Since(start) < patience; time.Sleep(time.Millisecond) {
-		if missing, err := missesLocalRoute(c); err != nil || !missing {
-			return err
-		}
-	}
-	return nil
-}
-
-// missesLocalRoute reports whether a usable IPv6 address has no local route.
-func missesLocalRoute(c *nl.Conn) (bool, error) {
-	addrs, err := c.Addrs(nil, afInet6)
-	if err != nil {
-		return false, err
-	}
-
-	routes, err := c.Routes(&netlink.Route{Type: local}, netlink.RT_FILTER_TABLE|netlink.RT_FILTER_TYPE, afInet6)
-	if err != nil {
-		return false, err
-	}
-
-	for _, a := range addrs {
-		isItsRoute := func(r netlink.Route) bool { return r.LinkIndex == a.LinkIndex && r.Dst.IP.Equal(a.IP) }
-		if a.Flags&tentative != 0 || slices.ContainsFunc(routes, isItsRoute) {
-			continue
-		}
-
-		// A link that is down may keep its addresses, but has no routes.
-		link, err := c.LinkByIndex(a.LinkIndex)
-		if err == nil && link.Attrs().Flags&net.FlagUp != 0 {
-			return true, nil
-		}
-	}
-	return false, nil
 }
 
 // String returns the state, one object per line.
@@ -146,8 +106,7 @@ func (s State) Diff(later State) string {
 const (
 	afInet, afInet6  = 2, 10
 	permanent, noARP = 0x80, 0x40
-	unicast, local   = 1, 2
-	tentative        = 0x40
+	unicast          = 1
 	mainTable        = 254
 	cached           = 0x200
 	momentary        = 0x1 | 0x10 | cached // dead, link down, cached: temporary states of a route

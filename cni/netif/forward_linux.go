@@ -67,6 +67,7 @@ func (n *Namespace) EnableForwarding(ctx context.Context, addrs ...netip.Prefix)
 			if err := n.KeepAdvertisements(); err != nil {
 				return fmt.Errorf("IPv6 forwarding stays off: %w", err)
 			}
+			_ = n.conn.AwaitLocalRoutes() // forwarding matters more than a leftover anycast address
 		}
 		if _, err := n.conn.SetSysctl(key, "1"); err != nil {
 			return err

@@ -2,6 +2,8 @@ package netif_test
 
 import (
 	"net/netip"
+	"os"
+	"strconv"
 	"testing"
 	"time"
 
@@ -93,4 +95,39 @@ func TestForwardingStaysOff(t *testing.T) {
 		require.NoError(t, err)
 		assert.Equal(t, want, got, key)
 	}
+}
+
+// The kernel finishes a new address in the background. If forwarding begins before that, the link joins the anycast
+// address of the subnet twice, and keeps it when the address is removed.
+func TestForwardingRightAfterNewAddressesLeavesNoAnycastAddress(t *testing.T) {
+	t.Parallel()
+	gateway := netip.MustParsePrefix("fd00:1::1/64")
+	for i := range 8 { // the kernel falls behind when namespaces compete for its lock
+		t.Run(strconv.Itoa(i), func(t *testing.T) {
+			t.Parallel()
+			node := newSpace(t)
+			node.addLink(t, "gateway0")
+			link := node.Named("gateway0")
+			require.NoError(t, link.SetUp())
+
+			for range 100 {
+				_, err := node.SetSysctl("net/ipv6/conf/all/forwarding", "0")
+				require.NoError(t, err)
+				require.NoError(t, link.AddAddresses(gateway))
+				require.NoError(t, node.EnableForwarding(t.Context(), gateway))
+				require.NoError(t, link.WaitAnswering(t.Context(), gateway.Addr()))
+				require.NoError(t, link.DeleteAddresses(gateway))
+				require.NotContains(t, node.anycastAddresses(t), " fd00")
+			}
+		})
+	}
+}
+
+func (s space) anycastAddresses(t *testing.T) string {
+	var table []byte
+	require.NoError(t, s.nl.NS().Do(func() (err error) {
+		table, err = os.ReadFile("/proc/thread-self/net/anycast6")
+		return err
+	}))
+	return string(table)
 }

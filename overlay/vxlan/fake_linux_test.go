@@ -300,6 +300,7 @@ func (k *fakeKernel) SetSysctl(key, value string) (bool, error) {
 }
 
 func (k *fakeKernel) KeepAdvertisements() error         { return nil }
+func (k *fakeKernel) AwaitLocalRoutes() error           { return nil }
 func (k *fakeKernel) Rules(int) ([]netlink.Rule, error) { return nil, nil }
 
 func (k *fakeKernel) EachRoute(family, _ int, take func(*nl.Route)) error {

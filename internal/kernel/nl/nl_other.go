@@ -44,6 +44,7 @@ func (c *Conn) FDB(int) ([]netlink.Neigh, error)              { return nil, errU
 func (c *Conn) Sysctl(string) (string, error)                 { return "", errUnsupported }
 func (c *Conn) SetSysctl(string, string) (bool, error)        { return false, errUnsupported }
 func (c *Conn) KeepAdvertisements() error                     { return errUnsupported }
+func (c *Conn) AwaitLocalRoutes() error                       { return errUnsupported }
 func (c *Conn) AddLink(netlink.Link) error                    { return errUnsupported }
 func (c *Conn) DelLink(netlink.Link) error                    { return errUnsupported }
 func (c *Conn) SetUp(netlink.Link) error                      { return errUnsupported }

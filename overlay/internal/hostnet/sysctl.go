@@ -58,6 +58,7 @@ type SysctlConn interface {
 	Sysctl(key string) (string, error)
 	SetSysctl(key, value string) (bool, error)
 	KeepAdvertisements() error
+	AwaitLocalRoutes() error
 }
 
 // Sysctls is the [reconcile.Store] for [WantedSysctls]. It reads only the settings that are wanted.
@@ -134,6 +135,7 @@ func (s *Sysctls) Apply(_ context.Context, key, want string, _ *string) error {
 		if err := conn.KeepAdvertisements(); err != nil {
 			return err
 		}
+		_ = conn.AwaitLocalRoutes() // forwarding matters more than a leftover anycast address
 	}
 
 	_, err = conn.SetSysctl(key, want)
