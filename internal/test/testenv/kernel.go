@@ -3,10 +3,12 @@ package testenv
 import (
 	"fmt"
 	"os"
-	"path/filepath"
 	"slices"
 	"strings"
 	"testing"
+
+	"github.com/cnikit/cnikit/internal/kernel/netns"
+	"github.com/cnikit/cnikit/internal/kernel/nl"
 )
 
 // Release returns the version of the running Linux, as "uname -r" prints it, or "" on another system.
@@ -60,18 +62,41 @@ func WithoutFallbackTunnels(links []string) []string {
 	return slices.DeleteFunc(links, func(name string) bool { return slices.Contains(fallbacks, name) })
 }
 
-// HasBridgeNetfilter reports whether br_netfilter is loaded or built in. The kernel doesn't load it on demand, and
-// neither do tests: the machine's firewall would start to filter its bridges.
+// HasBridgeNetfilter reports whether br_netfilter works in the namespaces that tests create. The kernel doesn't load it
+// on demand, and neither do tests: the machine's firewall would start to filter its bridges.
 func HasBridgeNetfilter() bool {
-	_, err := os.Stat(filepath.Join("/proc/sys", "net/bridge"))
-	return err == nil
+	ns, err := netns.New()
+	if err != nil {
+		return false
+	}
+	defer func() { _ = ns.Close() }()
+
+	return ns.Do(findBridgeSysctls) == nil
+}
+
+// findBridgeSysctls looks for the sysctls of br_netfilter in the network namespace of the calling thread.
+func findBridgeSysctls() error {
+	conn, err := nl.Open()
+	if err != nil {
+		return err
+	}
+	defer conn.Close()
+
+	_, err = conn.Sysctl("net/bridge/bridge-nf-call-iptables")
+	return err
 }
 
 // BridgeNetfilter declares that the test needs br_netfilter.
 func BridgeNetfilter(t testing.TB) {
 	t.Helper()
 	NetAdmin(t)
-	if !HasBridgeNetfilter() {
+
+	switch {
+	case HasBridgeNetfilter():
+	case findBridgeSysctls() == nil: // the machine's own namespace has it
+		requirement{what: "root on the host, for br_netfilter", remedy: becomeRoot}.unmet(t,
+			"since Linux 7.4 the module does nothing in a user namespace")
+	default:
 		requirement{what: "the module br_netfilter", remedy: loadBrNetfilter}.unmet(t, "load it with modprobe")
 	}
 }

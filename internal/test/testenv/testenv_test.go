@@ -33,6 +33,8 @@ func TestSubject(t *testing.T) {
 		testenv.Root(t)
 	case "bpf":
 		testenv.RealRoot(t)
+	case "br_netfilter":
+		testenv.BridgeNetfilter(t)
 	case "too old":
 		testenv.Probed(t, 99, 0, "teleporting", errors.ErrUnsupported)
 	case "backport":
@@ -131,6 +133,35 @@ func TestSummaryHasOneLineForEachReason(t *testing.T) {
 	require.NoError(t, err, "%s", out)
 	assert.Regexp(t, `^.*: 3\n +2 need a file: .*make test.*\n +1 need .*llvm-strip.*apt-get install llvm &&.*\n$`,
 		string(out))
+}
+
+// In a user namespace on Linux 7.4, only the machine's network namespace has the sysctls. A symbolic link to the
+// statistics of an interface imitates that, because new namespaces lack the interface.
+func TestBridgeNetfilterMustWorkInANewNamespace(t *testing.T) {
+	testenv.Root(t)
+	testenv.Kernel(t, testenv.Veth)
+	const imitate = `"$1" link add machine0 type veth peer name other0
+		mount -t tmpfs none /proc/sys
+		mkdir -p /proc/sys/net/bridge
+		ln -s /proc/thread-self/net/dev_snmp6/$0 /proc/sys/net/bridge/bridge-nf-call-iptables
+		shift
+		exec "$@"`
+
+	for link, advice := range map[string]string{
+		"machine0": `: 1\n +1 need root on the host, for br_netfilter: .*make test\n$`,
+		"absent0":  `: 1\n +1 need the module br_netfilter: .*modprobe br_netfilter`,
+	} {
+		skips := filepath.Join(t.TempDir(), "skips")
+		out := run(t, "", "br_netfilter", "env", testenv.SkipsVariable+"="+skips,
+			testenv.Tool(t, "unshare"), "--net", "--mount", "sh", "-ec", imitate, link, testenv.Tool(t, "ip"))
+		assert.Contains(t, out, "--- SKIP: TestSubject")
+
+		asUser := `id() { echo 1000; }; export -f id; ../../../scripts/skips.sh userns <"$0"`
+		summary, err := exec.Command("bash", "-c", asUser, skips).CombinedOutput()
+		require.NoError(t, err, "%s", summary)
+		assert.Regexp(t, advice, string(summary))
+		assert.Contains(t, string(summary), "sudo ")
+	}
 }
 
 // Without rights the kernel tier is skipped, or fails in CI; -short always skips it.
