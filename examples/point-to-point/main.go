@@ -5,8 +5,10 @@ package main
 import (
 	"context"
 	"errors"
+	"io/fs"
 	"net/netip"
 	"slices"
+	"syscall"
 
 	"github.com/cnikit/cnikit/cni"
 	"github.com/cnikit/cnikit/cni/dropin"
@@ -68,6 +70,9 @@ func add(ctx context.Context, r *request) (*cni.Result, error) {
 	}
 
 	end := pair.Node.On(pair.Host)
+	if err := answerARP(r, end); err != nil {
+		return nil, err
+	}
 	if err := end.AddAddresses(gateways...); err != nil {
 		return nil, err
 	}
@@ -86,6 +91,18 @@ func add(ctx context.Context, r *request) (*cni.Result, error) {
 	}
 
 	return cni.MergeResults(r.PrevResult, result), nil
+}
+
+// answerARP makes the node's end answer for its /32 gateway even if the host has arp_ignore=2, which accepts only
+// senders in the gateway's subnet. The kernel takes the higher of the host's and the link's value, and 3 accepts any
+// sender.
+func answerARP(r *request, end netif.Interface) error {
+	_, err := end.SetSetting("ipv4/conf/arp_ignore", "3")
+	if errors.Is(err, syscall.EROFS) || errors.Is(err, fs.ErrPermission) { // most hosts work without the setting
+		r.Log.Warn("the container cannot find its gateway if the host has arp_ignore=2", "error", err)
+		return nil
+	}
+	return err
 }
 
 // hostPrefix returns addr as a /32 or /128.

@@ -18,6 +18,9 @@ func TestContainersReachEachOtherWithTheirMTU(t *testing.T) {
 	require.NoError(t, node.Do(func() error { // a new namespace may inherit the machine's setting
 		return os.WriteFile("/proc/sys/net/ipv4/ip_forward", []byte("0"), 0)
 	}))
+	require.NoError(t, node.Do(func() error { // as on hardened hosts, and beside some load balancers
+		return os.WriteFile("/proc/sys/net/ipv4/conf/all/arp_ignore", []byte("2"), 0)
+	}))
 
 	attach := func(id string, pod *cnitest.Namespace) *cni.Result {
 		var out []byte
