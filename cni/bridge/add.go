@@ -32,7 +32,8 @@ func add(ctx context.Context, r *cni.Request[Config]) (*cni.Result, error) {
 	if a.config.IPAM.needsLink() {
 		connect = a.connectFirst
 	}
-	for _, step := range []func(context.Context) error{a.Enter, a.precheck, connect, a.configureAndStart} {
+	steps := []func(context.Context) error{a.Enter, a.precheck, connect, a.configureAndStart, a.ConfirmBridge}
+	for _, step := range steps {
 		if err := step(ctx); err != nil {
 			return nil, err
 		}

@@ -122,6 +122,8 @@ type Config struct {
 	// The first container on the node waits up to five seconds for a starting agent. If the file names an abstract Unix
 	// datagram socket in "confirmSocket", the agent must also have bound that, because the file may be left from before a
 	// reset of the node.
+	//
+	// ADD also fails if the file names this network in "noBridgeFor", because the node's pods then use ptp.
 	AddNeedsReady bool `json:"addNeedsReady"`
 
 	requested

@@ -11,6 +11,7 @@ import (
 	"golang.org/x/sys/unix"
 
 	"github.com/cnikit/cnikit/cni"
+	"github.com/cnikit/cnikit/internal/test/testenv"
 )
 
 // reportFile returns an unused path under /run.
@@ -216,6 +217,56 @@ func TestTheFirstPodFollowsAReportOfItsOwnPodCIDRs(t *testing.T) {
 
 	_, err := e.run(t, invocation(cni.CommandAdd, pod, "eth0"), e.config("readyFile", file, "addNeedsReady", true))
 	require.NoError(t, err)
+}
+
+func TestOnlyTheNetworkThatLeftTheBridgeIsRefused(t *testing.T) {
+	t.Parallel()
+	e, pod, file := newExecutable(t), newSpace(t, "c1"), reportFile(t)
+	writes(`{"ready":true,"noBridgeFor":"pods"}`)(t, file)
+	before := e.state(t)
+
+	left := e.config("readyFile", file, "addNeedsReady", true)
+	_, err := e.run(t, invocation(cni.CommandAdd, pod, "eth0"), left)
+	requireCode(t, err, cni.CodeTryAgain, `"pods" uses ptp`)
+	require.Equal(t, before, e.state(t))
+	require.Empty(t, e.held(t))
+	_, err = e.run(t, invocation(cni.CommandDel, pod, "eth0"), left)
+	require.NoError(t, err)
+
+	second := e.config("name", "second", "readyFile", file, "addNeedsReady", true)
+	_, err = e.run(t, invocation(cni.CommandAdd, pod, "net1"), second)
+	require.NoError(t, err)
+}
+
+// An agent that starts during the first ADD finds no pod, because the link is still down.
+func TestAnADDIsUndoneIfTheNetworkLeavesTheBridgeMeanwhile(t *testing.T) {
+	if !testenv.OwnMounts(t) {
+		return
+	}
+
+	for name, test := range map[string]struct{ report, failure string }{
+		"the agent has chosen ptp":   {`{"ready":true,"noBridgeFor":"pods"}`, "uses ptp"},
+		"the agent has not reported": {`{"ready":true,"confirmSocket":"@gone"}`, "first pod"},
+		"the agent keeps the bridge": {`{"ready":true}`, ""},
+	} {
+		t.Run(name, func(t *testing.T) {
+			n, pod, file := newNode(t), newSpace(t, "c1"), reportFile(t)
+			if testenv.HasBridgeNetfilter() {
+				require.NoError(t, n.Do(func() error { return unix.Mount("none", "/proc/sys/net/bridge", "tmpfs", 0, "") }))
+			}
+			writes(`{"ready":true}`)(t, file)
+			n.ipam.before = func(cni.Attachment) { writes(test.report)(t, file) }
+			before := n.state(t)
+
+			_, err := n.add(pod, "eth0", config("readyFile", file, "addNeedsReady", true))
+			if test.failure == "" {
+				require.NoError(t, err)
+				return
+			}
+			requireCode(t, err, cni.CodeTryAgain, test.failure)
+			require.Equal(t, before, n.state(t))
+		})
+	}
 }
 
 // Only STATUS checks the overlay. A runtime without STATUS never does.

@@ -6,6 +6,7 @@ import (
 	"context"
 	"encoding/json"
 	"errors"
+	"fmt"
 	"net"
 	"os"
 	"slices"
@@ -13,13 +14,15 @@ import (
 	"syscall"
 	"time"
 
+	"github.com/cnikit/cnikit/cni"
 	"github.com/cnikit/cnikit/cni/netif"
 	"github.com/cnikit/cnikit/internal/advice"
 	"github.com/cnikit/cnikit/internal/wait"
 )
 
 // A node without pods may have been reset, and have joined again with other Pod CIDRs. That leaves the conflist and the
-// agent's report in place, so the first pod needs a running agent to confirm them.
+// agent's report in place, so the first pod needs a running agent to confirm them. If the node lacks br_netfilter, that
+// agent may also have moved the network from the bridge to ptp, whose pods could not reach a pod on the bridge.
 
 // agentPatience is how long the first pod waits. It covers a start of the agent, because some runtimes never retry.
 const agentPatience = 5 * time.Second
@@ -27,6 +30,10 @@ const agentPatience = 5 * time.Second
 // awaitReady is [Attachment.CheckReady] for an ADD.
 func (a *Attachment) awaitReady(ctx context.Context) error {
 	r, err := a.readyReport()
+	if err := a.checkPlugin(r); err != nil {
+		return err
+	}
+
 	reported := err == nil
 	if reported && r.isConfirmed() {
 		return nil
@@ -42,6 +49,10 @@ func (a *Attachment) awaitReady(ctx context.Context) error {
 		// The agent writes a new conflist before its report. This ADD may have the new one, or still the old.
 		var newer report
 		newer, err = a.readyReport()
+		if err := a.checkPlugin(newer); err != nil {
+			return err
+		}
+
 		nothingToCompare := !reported && newer.PodCIDRs == nil
 		if err == nil && (nothingToCompare || newer.describes(a.raw)) {
 			r, reported = newer, true
@@ -57,6 +68,32 @@ func (a *Attachment) awaitReady(ctx context.Context) error {
 	}
 	return errors.New("the first pod on a node waits for the node agent to confirm the node's Pod CIDRs; " +
 		"if this lasts, check that the agent runs on this node, and read its log; " + advice.Uninstalled)
+}
+
+// checkPlugin refuses the bridge for a network that has left it.
+func (a *Attachment) checkPlugin(r report) error {
+	if a.Bridge == "" || r.NoBridgeFor != a.Owner.Network {
+		return nil
+	}
+	return fmt.Errorf("the network %q uses ptp on this node, but this ADD still has the configuration with the bridge; "+
+		"if this lasts, read the node agent's log, and restart any program that has copied the conflist, such as Multus",
+		a.Owner.Network)
+}
+
+// ConfirmBridge asks the agent again at the end of an ADD, on a node without br_netfilter. An agent that has started
+// meanwhile may have found no pod, and chosen ptp. Any later agent sees this pod, because its link is up now.
+func (a *Attachment) ConfirmBridge(ctx context.Context) error {
+	if !a.AddNeedsReady || a.ReadyFile == "" {
+		return nil
+	}
+	if _, err := a.Node.Sysctl("net/bridge/bridge-nf-call-iptables"); err == nil {
+		return nil
+	}
+
+	if err := a.awaitReady(ctx); err != nil {
+		return cni.Errorf(cni.CodeTryAgain, "%w", err)
+	}
+	return nil
 }
 
 // isConfirmed reports whether a running agent stands behind the report. One that names no socket needs no agent.
@@ -82,8 +119,8 @@ func (r report) describes(config []byte) bool {
 	return len(quoted) > 0 && !slices.ContainsFunc(quoted, lacks)
 }
 
-// hasPods reports whether a pod of the network runs on the node; if in doubt, one does. It reads the names of links
-// from procfs and stops at the first pod, because a netlink dump takes milliseconds on a full node.
+// hasPods reports whether another pod of the network runs on the node; if in doubt, one does. It reads the names of
+// links from procfs and stops at the first pod, because a netlink dump takes milliseconds on a full node.
 func (a *Attachment) hasPods() bool {
 	links, err := os.Open("/proc/thread-self/net/dev")
 	if err != nil {
@@ -94,7 +131,7 @@ func (a *Attachment) hasPods() bool {
 	lines := bufio.NewScanner(links)
 	for lines.Scan() {
 		name, _, _ := strings.Cut(strings.TrimSpace(lines.Text()), ":")
-		if strings.HasPrefix(name, "veth") && a.leadsToPod(name) {
+		if strings.HasPrefix(name, "veth") && name != a.Host.Name() && a.leadsToPod(name) {
 			return true
 		}
 	}
