@@ -32,6 +32,7 @@ func TestFindRuntime(t *testing.T) {
 		main, dropIn = "etc/containerd/config.toml", "etc/containerd/conf.d/10.toml"
 		v2           = "version = 2\n[plugins.\"io.containerd.grpc.v1.cri\"]\n"
 		v3           = "[plugins.'io.containerd.cri.v1.runtime'.cni]\n"
+		old          = "[plugins.\"io.containerd.grpc.v1.cri\".cni]\n"
 		usual        = "/etc/cni/net.d /opt/cni/bin loopback"
 	)
 	type files = map[string]string
@@ -66,8 +67,18 @@ func TestFindRuntime(t *testing.T) {
 			files{main: "version = 3\nimports = ['conf.d/*']\n" + v3 + "bin_dir = '/a'", dropIn: v3 + "bin_dirs = ['/b']"},
 			"/etc/cni/net.d /b loopback",
 		},
-		"table of another version": {
-			files{main: "version = 3\n[plugins.\"io.containerd.grpc.v1.cri\".cni]\nbin_dir = '/a'"}, usual,
+		"old table in version 3":               {files{main: "version = 3\n" + old + "bin_dir = '/a'"}, "doubt"},
+		"old table with another conf_dir":      {files{main: "version = 3\n" + old + "conf_dir = '/c'"}, "doubt"},
+		"old table with the usual directories": {files{main: "version = 3\n" + old + "bin_dir = '/opt/cni/bin/'"}, usual},
+		"old table in version 4":               {files{main: "version = 4\n" + old + "bin_dir = '/a'"}, usual},
+		"old table beside the new one": {
+			files{main: "version = 3\n" + old + "bin_dir = '/a'\n" + v3 + "bin_dirs = ['/b']"}, "doubt",
+		},
+		"old table that agrees with the new one": {
+			files{main: "version = 3\n" + old + "bin_dir = '/a'\n" + v3 + "bin_dirs = ['/a']"}, "/etc/cni/net.d /a loopback",
+		},
+		"old table in an import": {
+			files{main: "version = 3\nimports = ['conf.d/*']", dropIn: "version = 3\n" + old + "bin_dirs = ['/a']"}, "doubt",
 		},
 		"other tables and strings": {files{
 			main: v2 + "x = '''\nbin_dir = \"/a\"\n'''\n[plugins.other]\nconf_dir = '/c'\n[plugins.other.more]\nbin_dir = 1",

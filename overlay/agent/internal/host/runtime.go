@@ -162,6 +162,7 @@ func readContainerd(root string, patterns ...string) Runtime {
 	// containerd 2 merges the CRI sections of all files, whereas in containerd 1 a later one replaces the earlier ones.
 	merges := false
 	newer := defaultRuntime() // as containerd 2.4 reads the files
+	var oldTables []oldTable
 	for i := 0; i < len(files); i++ {
 		var f containerdFile
 		if !c.decode(files[i], &f) {
@@ -177,10 +178,14 @@ func readContainerd(root string, patterns ...string) Runtime {
 			alone.apply(section)
 			c.apply(section)
 			newer.apply(f.newerSection())
-			if !merges && !slices.Equal(slices.Concat(c.ConfDirs, c.BinDirs), slices.Concat(alone.ConfDirs, alone.BinDirs)) {
+			if !merges && !c.hasDirsOf(alone) {
 				c.Doubt = cmp.Or(c.Doubt,
 					fmt.Errorf("%s: replaces the directories of earlier files in containerd 1, but not in containerd 2", files[i]))
 			}
+		}
+
+		if f.Version == 3 && f.Plugins.V2 != nil {
+			oldTables = append(oldTables, oldTable{files[i], f.Plugins.V2})
 		}
 
 		for _, path := range importPaths(root, files[i], f.Imports) {
@@ -193,7 +198,33 @@ func readContainerd(root string, patterns ...string) Runtime {
 	if !slices.Equal(newer.BinDirs, c.BinDirs) {
 		c.NewerBinDirs = newer.BinDirs
 	}
+	for _, table := range oldTables {
+		c.Doubt = cmp.Or(c.Doubt, table.contradiction(c))
+	}
 	return c
+}
+
+// An oldTable is the CRI table of version 2 in a file of version 3. containerd 2.3 and later migrate it, whereas
+// earlier releases ignore it.
+type oldTable struct {
+	file    string
+	section *criSection
+}
+
+// contradiction returns an error if the table names other directories than the rest of the configuration.
+func (t oldTable) contradiction(rest Runtime) error {
+	migrated := rest
+	migrated.apply(t.section)
+	if migrated.hasDirsOf(rest) {
+		return nil
+	}
+
+	return fmt.Errorf(`%s: has version 3, but the old table "io.containerd.grpc.v1.cri" names other CNI directories, `+
+		`which only containerd 2.3 and later use; move them to the table "io.containerd.cri.v1.runtime"`, t.file)
+}
+
+func (c *Runtime) hasDirsOf(other Runtime) bool {
+	return slices.Equal(c.ConfDirs, other.ConfDirs) && slices.Equal(c.BinDirs, other.BinDirs)
 }
 
 func (c *Runtime) apply(s *criSection) {
