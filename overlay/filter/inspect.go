@@ -89,8 +89,8 @@ type inspector struct {
 // podLink and tunnelLink name the interfaces that lead to the pods of this node and of other nodes; for routed pods,
 // podLink is any name that begins with "veth".
 // A chain that keeps pods from their own node is an advisory, because that may be intended. So is one that only stops
-// sockets that are bound to another node's IP, which are rare, or that closes the host ports which
-// AcceptForward opened.
+// sockets that are bound to another node's IP, which are rare, that closes the host ports which
+// AcceptForward opened, or that lets the node reach only some ports of pods.
 // A rule that cannot be evaluated is assumed to let packets pass. It also looks for IPVS services on the tunnel's port.
 //
 // An empty tunnelLink means the device in the description of the backend, and without a tunnel the link of the routes
@@ -245,8 +245,14 @@ func (f *Backend) podObstacles(all *paths, results []firewall.Result, pending bo
 			option = "AcceptForward"
 		}
 
+		cut[c] = withoutImplied(cut[c])
+		admitsSomePorts := !slices.ContainsFunc(cut[c], func(name string) bool { return wholePathOf(name) == "" })
+
 		level := reconcile.Warning
 		switch {
+		case admitsSomePorts:
+			level = reconcile.Advisory
+			fix = "unless that is intended, " + fix
 		case slices.Equal(cut[c], []string{toHostPorts}) && len(f.OpenedChains()) > 0: // the documented remedy
 			level = reconcile.Advisory
 			fix = "unless that is intended, accept forwarded packets to the pods' container ports"
@@ -334,8 +340,8 @@ func (p *paths) add(name string, first firewall.Packet) {
 	p.names = append(p.names, name, name)
 }
 
-// addBetweenPods adds a connection to a port that firewalls do not name, because pods need all ports.
-func (p *paths) addBetweenPods(name string, first firewall.Packet) {
+// addUnnamedPort adds a connection to a port that firewalls do not name, because pods need all ports.
+func (p *paths) addUnnamedPort(name string, first firewall.Packet) {
 	first.DstPort = clientPort + 1
 	p.add(name, first)
 }
@@ -353,7 +359,7 @@ func (p *paths) addFamily(own netip.Prefix) {
 	p.addDirectPeers(own)
 
 	if routed := strings.HasPrefix(p.pods, "veth"); routed || p.routes.filtersBridge(p.pods, pod.Is4()) {
-		p.addBetweenPods("between the pods of this node",
+		p.addUnnamedPort("between the pods of this node",
 			firewall.Packet{In: p.pods, Out: p.pods, Src: pod, Dst: pod.Next(), Bridged: !routed})
 	}
 
@@ -365,8 +371,27 @@ func (p *paths) addFamily(own netip.Prefix) {
 		}
 	}
 
-	p.add("from this node to its pods",
-		firewall.Packet{Path: firewall.Output, Out: p.pods, Src: own.Addr().Next(), Dst: pod})
+	probe := firewall.Packet{Path: firewall.Output, Out: p.pods, Src: own.Addr().Next(), Dst: pod}
+	p.add(toOwnPods, probe)
+	p.addUnnamedPort(toPortsOfOwnPods, probe)
+}
+
+// The node's own connections to pods. Each path is also tried with a port that firewalls do not name.
+const (
+	toOwnPods           = "from this node to its pods"
+	toRemotePods        = "from this node to the pods of other nodes"
+	toPortsOfOwnPods    = "from this node to most ports of its pods (such as the kubelet's probes)"
+	toPortsOfRemotePods = "from this node to most ports of other nodes' pods (such as an API server's calls to webhooks)"
+)
+
+// wholePathOf returns the path of which another one covers only most ports, or "".
+func wholePathOf(name string) string {
+	return map[string]string{toPortsOfOwnPods: toOwnPods, toPortsOfRemotePods: toRemotePods}[name]
+}
+
+// withoutImplied drops the paths to most ports that a chain cuts for all ports.
+func withoutImplied(cut []string) []string {
+	return slices.DeleteFunc(slices.Clone(cut), func(name string) bool { return slices.Contains(cut, wholePathOf(name)) })
 }
 
 // These paths may be closed on purpose.
@@ -415,8 +440,8 @@ func (p *paths) addPeers(own netip.Prefix, link string, peers []overlay.Peer) {
 	}
 
 	const between = "between the pods of this node and of other nodes"
-	p.addBetweenPods(between, firewall.Packet{In: p.pods, Out: link, Src: pod, Peers: pods})
-	p.addBetweenPods(between, firewall.Packet{In: link, Out: p.pods, Peers: pods, Dst: pod})
+	p.addUnnamedPort(between, firewall.Packet{In: p.pods, Out: link, Src: pod, Peers: pods})
+	p.addUnnamedPort(between, firewall.Packet{In: link, Out: p.pods, Peers: pods, Dst: pod})
 
 	if len(hosts) == 0 {
 		return
@@ -432,8 +457,9 @@ func (p *paths) addPeers(own netip.Prefix, link string, peers []overlay.Peer) {
 
 	for _, source := range []netip.Addr{p.routes.to(pods[0]).source, p.self.Address(pod)} {
 		if source.IsValid() {
-			p.add("from this node to the pods of other nodes",
-				firewall.Packet{Path: firewall.Output, Out: link, Src: source, Peers: pods})
+			call := firewall.Packet{Path: firewall.Output, Out: link, Src: source, Peers: pods}
+			p.add(toRemotePods, call)
+			p.addUnnamedPort(toPortsOfRemotePods, call)
 		}
 	}
 }

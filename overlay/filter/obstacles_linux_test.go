@@ -4,9 +4,12 @@ import (
 	"os"
 	"strings"
 	"testing"
+	"time"
 
+	"github.com/stretchr/testify/assert"
 	"github.com/stretchr/testify/require"
 
+	"github.com/cnikit/cnikit/internal/test/rig"
 	"github.com/cnikit/cnikit/internal/test/testenv"
 	"github.com/cnikit/cnikit/overlay"
 	"github.com/cnikit/cnikit/overlay/filter"
@@ -117,6 +120,35 @@ func TestAFirewallThatShieldsTheNodeIsAnAdvisory(t *testing.T) {
 	require.Contains(t, found[0].Finding.Subject, "chain INPUT")
 
 	n.ns.Run("iptables -A INPUT -s 10.244.0.0/16 -p tcp --dport 10250 -j ACCEPT")
+	n.eventually("no obstacle", func() bool { return len(n.obstacles()) == 0 })
+}
+
+func TestAFirewallThatAdmitsSomePortsOfPodsIsAnAdvisory(t *testing.T) {
+	t.Parallel()
+	n := newSite(t, filter.Config{}).a
+	awaitOnly := func(level reconcile.Level, paths string) {
+		t.Helper()
+		require.EventuallyWithT(t, func(c *assert.CollectT) {
+			found, err := n.backend.Obstacles("pod", "cnikit.5000")
+			require.NoError(c, err)
+			require.Len(c, found, 1)
+			require.Equal(c, "firewall-drops-pods", found[0].Finding.Code)
+			require.Equal(c, level, found[0].Finding.Level)
+			require.Regexp(c, "chain OUTPUT .* drops packets "+paths+"$", found[0].Finding.Message)
+		}, rig.Patience, 10*time.Millisecond)
+	}
+
+	n.ns.Run("iptables -A OUTPUT -m conntrack --ctstate ESTABLISHED -j ACCEPT; iptables -A OUTPUT -o eth0 -j ACCEPT")
+	n.ns.Run("iptables -P OUTPUT DROP")
+	awaitOnly(reconcile.Warning, "from this node to the pods of other nodes, and from this node to its pods")
+
+	n.ns.Run("iptables -A OUTPUT -p tcp --dport 443 -j ACCEPT")
+	awaitOnly(reconcile.Advisory, `.*webhooks\), and .*probes\)`)
+
+	n.ns.Run("iptables -A OUTPUT -o pod -j ACCEPT")
+	awaitOnly(reconcile.Advisory, `.*webhooks\)`)
+
+	n.ns.Run("iptables -A OUTPUT -d 10.244.0.0/16 -j ACCEPT")
 	n.eventually("no obstacle", func() bool { return len(n.obstacles()) == 0 })
 }
 
