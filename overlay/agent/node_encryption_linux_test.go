@@ -5,6 +5,7 @@ import (
 	"context"
 	"crypto/rand"
 	"net/netip"
+	"os"
 	"strings"
 	"testing"
 
@@ -12,6 +13,7 @@ import (
 
 	"github.com/cnikit/cnikit/cni/cnitest"
 	"github.com/cnikit/cnikit/internal/codes"
+	"github.com/cnikit/cnikit/internal/test/testenv"
 	"github.com/cnikit/cnikit/overlay/wireguard"
 )
 
@@ -90,6 +92,33 @@ func TestWireGuardAgent(t *testing.T) {
 	require.Contains(t, a.uninstall(t, exitOK, flags...), "removed interface "+flags[4])
 	require.NoFileExists(t, a.keyFile())
 	require.Equal(t, bare, a.do(t, "ip -br link", "ip route", "nft list tables"))
+}
+
+// The releases write different IPv6 routes, and each replaces those of the other.
+func TestWireGuardThroughAnUpgradeAndARollback(t *testing.T) {
+	long(t)
+	last := buildRelease(t, testenv.LastRelease(t), "cnikit-agent", "cnikit-bridge", "cnikit-ipam", "cnikit-portmap")
+	c := newWireGuardCluster(t)
+	for _, h := range c.hosts {
+		h.flags = append(h.flags, "-backend=wireguard")
+	}
+	c.publishKeys(t)
+
+	h := c.hosts[0]
+	require.NoError(t, os.Remove(h.path("bin")))
+	h.takeOver(t, last, "conflist")
+	c.start(t)
+
+	requireNoLoss(t, c.pods[0], c.pods[1], func() {
+		for _, r := range []release{thisRelease(t), last, thisRelease(t)} {
+			h.takeOver(t, r, "conflist")
+			h.awaitOutput(t, "ip -6 route show fd00:2::/64", "metric 500", 1)
+			require.NotContains(t, h.do(t, "ip -6 route show fd00:2::/64"), "nexthop", "no second route")
+		}
+	})
+	h.awaitOutput(t, "ip -6 route show fd00:2::/64", "via fe80::1", 1)
+	h.awaitNoFindings(t)
+	require.NotContains(t, h.log(), "repaired changes")
 }
 
 // requireRotation replaces the key of the first host under traffic, and prints the gap.

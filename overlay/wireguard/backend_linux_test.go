@@ -214,6 +214,22 @@ func TestNodeAddressReachesPods(t *testing.T) {
 	})
 }
 
+// A node sends from the first address of its Pod CIDR, which the peer could take for an anycast address.
+func TestANodeGetsICMPErrorsFromItsPeers(t *testing.T) {
+	t.Parallel()
+	_, a, b := pair(t)
+	require.NoError(t, b.Conn.SetMTU(b.Link("pod0"), 1300))
+
+	for _, pod := range b.pods {
+		rig.Await(t, "the node learns the MTU to "+pod, func() bool {
+			_ = ping(a.Host, pod, 1400) // lost
+			routes, err := a.Conn.RouteTo(netip.MustParseAddr(pod))
+			require.NoError(t, err)
+			return routes[0].MTU == 1300
+		})
+	}
+}
+
 func TestMTUFollowsUnderlayAndPeer(t *testing.T) {
 	t.Parallel()
 	c := newCluster(t)

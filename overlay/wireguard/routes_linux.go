@@ -13,11 +13,21 @@ import (
 )
 
 // Both metrics are lower than overlay/vxlan's metrics, so that its leftovers do not carry unencrypted packets.
-// Routes without a gateway share their next hop, so a common metric does not slow the kernel down.
+// The routes of a family share their next hop, so a common metric does not slow the kernel down.
 const (
 	routeMetric     = 500
 	blackholeMetric = routeMetric + 1
 )
+
+// gatewayFor returns the gateway of the route to a Pod CIDR, which the device ignores. Only IPv6 needs one: without it,
+// the kernel takes the route's first address for an anycast address, and sends it no ICMP errors, not even Packet Too
+// Big. That address is the peer's tunnel address.
+func gatewayFor(podCIDR netip.Prefix) netip.Addr {
+	if podCIDR.Addr().Is4() {
+		return netip.Addr{}
+	}
+	return netip.AddrFrom16([16]byte{0: 0xfe, 1: 0x80, 15: 1}) // fe80::1
+}
 
 func (k *kernel) owns(r *nl.Route, metric int) bool {
 	return r.Protocol == k.config.RouteProtocol && r.Metric == metric && r.TOS == 0
@@ -44,7 +54,7 @@ func (k *kernel) observeRoutes(context.Context) (map[netip.Prefix]route, error) 
 		if k.owns(r, routeMetric) {
 			have := route{Src: r.Src, MTU: r.MTU, DeviceMTU: mtu}
 			have.Flaws.add(r.Link != index || r.Type != unix.RTN_UNICAST, "not to the device")
-			have.Flaws.add(r.Gateway.IsValid() || r.Encapsulated || r.Tuned, "with other settings")
+			have.Flaws.add(r.Gateway != gatewayFor(r.Dst) || r.Encapsulated || r.Tuned, "with other settings")
 			seen[r.Dst] = have
 			return
 		}
@@ -72,6 +82,7 @@ func (k *kernel) writeRoutes(_ context.Context, writes []reconcile.Write[netip.P
 	}
 	err = sendRoutes(k, writes, routeMetric, func(r *nl.Route, want route) {
 		r.Link = link.Attrs().Index
+		r.Gateway = gatewayFor(r.Dst)
 		r.Src = want.Src
 		r.MTU = want.onDevice(link.Attrs().MTU).MTU
 	})
