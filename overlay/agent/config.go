@@ -76,8 +76,8 @@ type Conflist struct {
 	Name string // -conflist; default 10-NETWORK.conflist
 
 	// Plugin is -plugin: "bridge" (the default) for cnikit-bridge, or "ptp" for cnikit-ptp, each with cnikit-ipam
-	// and cnikit-portmap. "auto" keeps the node's plugin; a new node gets bridge, or ptp if it lacks br_netfilter.
-	// A template replaces this choice.
+	// and cnikit-portmap. "auto" keeps the node's plugin, and gives a new node bridge. A node that lacks br_netfilter
+	// and has no pods gets ptp instead, even if it had the bridge. A template replaces this choice.
 	Plugin string
 	Bridge string // -bridge; default cni0
 

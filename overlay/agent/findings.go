@@ -155,7 +155,8 @@ func (a *agent) unpublishedFindings() (found reconcile.Findings) {
 
 // podFindings returns the faults of the pods' interfaces that the agent does not repair.
 func (a *agent) podFindings(ctx context.Context, links []netif.Link) reconcile.Findings {
-	found := slices.Concat(a.pods.Findings(ctx), a.underlay.FormerBridges(links), a.pluginFindings(links))
+	formerBridges := a.underlay.FormerBridges(links, podNamer(a.opts.files))
+	found := slices.Concat(a.pods.Findings(ctx), formerBridges, a.pluginFindings(links))
 
 	subnets := conflist.Subnets(*cmp.Or(a.desired.Load(), new([]byte)))
 	if len(subnets) > 0 { // otherwise only the IPAM plugin knows them

@@ -90,8 +90,8 @@ func (o *options) nameFlags(f *flag.FlagSet) {
 	if c.Template == nil {
 		f.StringVar(&c.Plugin, "plugin", c.Plugin, "`kind` of plugin in the default conflist: bridge, "+
 			"ptp (a route per pod), or auto; "+
-			"auto keeps a node's current plugin, and on a new node picks bridge if the kernel has br_netfilter "+
-			"and the bridge family of nftables, otherwise ptp")
+			"auto picks bridge on a new node whose kernel has br_netfilter and the bridge family of nftables, "+
+			"otherwise ptp; a node keeps its plugin, but leaves the bridge if it has neither br_netfilter nor pods")
 	}
 }
 

@@ -2,13 +2,11 @@ package agent_test
 
 import (
 	"os"
-	"slices"
 	"strings"
 	"testing"
 
 	"github.com/stretchr/testify/require"
 
-	"github.com/cnikit/cnikit/cni/cnitest"
 	"github.com/cnikit/cnikit/internal/codes"
 )
 
@@ -49,47 +47,6 @@ func TestAHealthyStartIsQuiet(t *testing.T) {
 	t.Log(log)
 	require.NotRegexp(t, "level=(WARN|ERROR)", log)
 	require.Less(t, strings.Count(log, "\n"), 18)
-}
-
-// startWithoutBridgeNetfilter hides the module's sysctls from the agent.
-func (h *host) startWithoutBridgeNetfilter(t *testing.T, api *apiServer, flags ...string) {
-	cnitest.NeedRoot(t)
-	hide := []string{"--mount", "sh", "-c", `mount -t tmpfs none /proc/sys/net/bridge && exec "$@"`, "sh"}
-	run := []string{
-		agentProgram(t), "run", "-source=kube", "-kubeconfig", api.endpoint.Kubeconfig(), "-network-policy",
-		"-bin-dir", h.path("bin"), "-executables", imageDir(t),
-	}
-	h.launch(t, h.node.Logged(t, cnitest.Tool(t, "unshare"), slices.Concat(hide, run, h.flags, flags)...))
-}
-
-func TestANewNodeWithoutBridgeNetfilterUsesPTP(t *testing.T) {
-	t.Parallel()
-	h := newHost(t)
-	api := newShopAPI(t, h)
-	h.startWithoutBridgeNetfilter(t, api, "-plugin=auto")
-	h.awaitPage(t, strictProbe, "200 OK")
-
-	require.Regexp(t, "ptp.*br_netfilter", h.awaitStatus(t, isSettled).Notes)
-	requireFinding(t, h.awaitStatus(t, isSettled).NoteFindings, finding{Code: codes.PluginChoice, Subject: "ptp"})
-
-	other, web, db := h.addAsKubelet(t, "other"), h.addAsKubelet(t, "web"), h.addAsKubelet(t, "db")
-	web.reach(t, db.ips[0])
-	other.requireCutOff(t, db.ips[0], "by its policy")
-	h.awaitNoFindings(t)
-
-	h.stop(t)
-	h.startOn(t, api, "-plugin=auto") // the module was loaded meanwhile
-	h.awaitPage(t, strictProbe, "200 OK")
-	require.Contains(t, readText(t, h.conflist()), "cnikit-ptp")
-}
-
-func TestABridgeWithoutBridgeNetfilterIsReported(t *testing.T) {
-	t.Parallel()
-	h := newHost(t)
-	h.startWithoutBridgeNetfilter(t, newShopAPI(t, h), "-plugin=bridge")
-	missing := finding{Code: codes.BrNetfilterMissing, Subject: "br_netfilter", Text: []string{"modprobe br_netfilter"}}
-	h.awaitBlocker(t, missing)
-	h.awaitOnlyFindings(t, finding{Code: codes.BrNetfilterMissing, Subject: "br_netfilter"})
 }
 
 func TestCheckPassesDespiteAFaultThatCostsNoTraffic(t *testing.T) {

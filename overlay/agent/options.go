@@ -50,7 +50,7 @@ type options struct {
 	topology                 string
 	masquerade, sourceFilter bool
 	keepPlugin               bool
-	pluginReason             string // why the node has another plugin than the flag suggests
+	choice                   pluginChoice
 	tracking                 string
 
 	httpAddress, socket string
@@ -160,7 +160,6 @@ func (o *options) defaultCache(flagDataDir string) string {
 // because nobody could correct them; the first such error is returned as ignored.
 func (o *options) configureFeatures() (ignored, err error) {
 	o.choosePlugin()
-	chosen := o.Conflist
 
 	uninstalling := o.flags.Name() == "uninstall"
 	for _, feature := range o.Features {
@@ -176,9 +175,7 @@ func (o *options) configureFeatures() (ignored, err error) {
 		ignored = cmp.Or(ignored, err)
 	}
 
-	if o.Conflist != chosen {
-		o.choosePlugin()
-	}
+	o.choosePlugin() // the features may have changed what it depends on
 	return ignored, nil
 }
 
@@ -208,16 +205,24 @@ func (o *options) setFeatureDefaults() {
 }
 
 // loadFiles completes the settings of conflist and executables.
-func (o *options) loadFiles(ctx context.Context) error {
-	if o.Executables.From == "" && o.Executables.Dir != "" {
-		self, err := os.Executable()
-		if err != nil {
-			return fmt.Errorf("find the directory of this program: %w; use -executables", err)
-		}
-		o.Executables.From = filepath.Dir(self)
+func (o *options) loadFiles(ctx context.Context) (err error) {
+	if o.files, err = o.fileSettings(); err != nil {
+		return err
 	}
+	o.Executables.From = o.files.From
+	o.files.RefusesBridge = o.refusesBridge()
 
-	s := &o.files
+	log := slog.New(slog.DiscardHandler) // the other commands print results, not a log
+	if command := o.flags.Name(); command == "run" || command == "install" {
+		log = o.Log
+	}
+	o.files.Load(ctx, log)
+	return nil
+}
+
+// fileSettings returns the settings of conflist and executables for the present options, before they are loaded.
+func (o *options) fileSettings() (conflist.Settings, error) {
+	s := o.files
 	s.Program = o.Program
 	s.Network = o.Network
 	s.DataDir = o.DataDir
@@ -232,12 +237,14 @@ func (o *options) loadFiles(ctx context.Context) error {
 		s.RunDir = filepath.Dir(o.StatusFile)
 	}
 
-	log := slog.New(slog.DiscardHandler) // the other commands print results, not a log
-	if command := o.flags.Name(); command == "run" || command == "install" {
-		log = o.Log
+	if s.From == "" && s.BinDir != "" {
+		self, err := os.Executable()
+		if err != nil {
+			return s, fmt.Errorf("find the directory of this program: %w; use -executables", err)
+		}
+		s.From = filepath.Dir(self)
 	}
-	s.Load(ctx, log)
-	return nil
+	return s, nil
 }
 
 // filterConfig returns the configuration of the rules around the backend.

@@ -9,7 +9,6 @@ import (
 	"strings"
 	"sync"
 
-	"github.com/cnikit/cnikit/cni/bridge"
 	"github.com/cnikit/cnikit/cni/netif"
 	"github.com/cnikit/cnikit/cni/remote/server"
 	"github.com/cnikit/cnikit/internal/codes"
@@ -18,78 +17,6 @@ import (
 	"github.com/cnikit/cnikit/overlay/agent/internal/text"
 	"github.com/cnikit/cnikit/reconcile"
 )
-
-// choosePlugin applies -keep-plugin and -plugin=auto.
-func (o *options) choosePlugin() {
-	c := &o.Conflist
-	auto := c.Plugin == "auto"
-	if auto {
-		c.Plugin = "bridge"
-	}
-
-	if !auto && !o.keepPlugin {
-		return // the operator forces this plugin
-	}
-	if c.Plugin != "bridge" && c.Plugin != "ptp" {
-		return // validation reports it
-	}
-
-	switch present := o.presentPlugin(); {
-	case present != "" && present != c.Plugin:
-		c.Plugin, o.pluginReason = present, "the node was already using it"
-	case present == "" && auto && o.flannel == "":
-		if obstacle := host.BridgeObstacle(); obstacle != "" {
-			c.Plugin, o.pluginReason = "ptp", obstacle
-		}
-	}
-}
-
-// presentPlugin returns the plugin of the running pods, or "" on a new node. With no pods, or pods of both plugins,
-// the conflist decides, because the runtime may start a pod from it at any time.
-func (o *options) presentPlugin() string {
-	var bridged, routed bool
-	links, _ := host.Links() // CheckPrivileges reports the cause
-	for _, link := range links {
-		if owner, ours := host.Owner(o.Network, link); ours {
-			_, _, ofBridge := bridge.Owner(link.Alias)
-			bridged = bridged || ofBridge
-			routed = routed || owner.Plugin == conflist.PTPType
-		}
-	}
-
-	if bridged == routed {
-		present := conflist.Settings{Network: o.Network, Dir: o.Conflist.Dir, Name: o.Conflist.Name}.Own()
-		first := conflist.KeysOf(present)[0]
-		bridged, routed = first.Bridge != "", first.Routes()
-	}
-
-	switch {
-	case bridged:
-		return "bridge"
-	case routed:
-		return "ptp"
-	}
-	return ""
-}
-
-// pluginNotes explains the result of choosePlugin, unless a template overrides it.
-func (o *options) pluginNotes() reconcile.Findings {
-	if o.pluginReason == "" || o.files.Template != nil {
-		return nil
-	}
-	return reconcile.Findings{{
-		Level: reconcile.Note, Code: codes.PluginChoice, Subject: o.Conflist.Plugin,
-		Message: fmt.Sprintf("this node uses the plugin %s, because %s", o.Conflist.Plugin, o.pluginReason),
-	}}
-}
-
-// netfilterFindings returns a warning if the pods are on a bridge that kube-proxy and policies cannot see into.
-func (o *options) netfilterFindings() reconcile.Findings {
-	if o.files.First().Bridge == "" || host.HasBridgeNetfilter() {
-		return nil
-	}
-	return reconcile.Findings{host.BridgeNetfilterFinding()}
-}
 
 // missingNoticesHint extends a message about unmarked links with the protection that the notices plugin would restore.
 func (o *options) missingNoticesHint() string {
@@ -135,9 +62,14 @@ func (a *agent) pluginFindings(links []netif.Link) reconcile.Findings {
 // hasPods reports whether a pod of the network runs on the node; if in doubt, one does.
 func (a *agent) hasPods(ctx context.Context) bool {
 	links, err := host.Snapshot(ctx)
-	bridge, _ := host.Named(links, a.files.UsedBridge()) // zero without one
-	return err != nil || slices.ContainsFunc(links, func(link netif.Link) bool {
-		return link.Paired() && isRunningPod(a.opts.Network, bridge, link)
+	return err != nil || hasRunningPod(a.opts.Network, a.files.UsedBridge(), links)
+}
+
+// hasRunningPod reports whether one of the links leads to a pod of the network.
+func hasRunningPod(network, bridgeName string, links []netif.Link) bool {
+	bridge, _ := host.Named(links, bridgeName) // zero without one
+	return slices.ContainsFunc(links, func(link netif.Link) bool {
+		return link.Paired() && isRunningPod(network, bridge, link)
 	})
 }
 
@@ -163,7 +95,7 @@ func (s *strandedPods) findings(c conflist.Settings, subnets []netip.Prefix, lin
 
 	bridge, _ := host.Named(links, c.UsedBridge()) // zero without one
 	fitting := map[int]bool{}
-	names := sync.OnceValue(func() map[string]string { return podNames(c) })
+	nameOf := podNamer(c)
 	var stranded []string
 	for _, link := range links {
 		if s.fitting[link.Index] {
@@ -177,9 +109,7 @@ func (s *strandedPods) findings(c conflist.Settings, subnets []netip.Prefix, lin
 
 		addrs := host.PodAddresses(link.Name)
 		if isStranded(addrs, subnets) {
-			owner, _ := netif.ParseOwner(link.Alias)
-			name := cmp.Or(names()[link.Name], owner.ContainerID, "a pod")
-			stranded = append(stranded, fmt.Sprintf("%s (%s at %s)", name, text.Cell(addrs), link.Name))
+			stranded = append(stranded, fmt.Sprintf("%s (%s at %s)", nameOf(link), text.Cell(addrs), link.Name))
 		} else {
 			fitting[link.Index] = len(addrs) > 0
 		}
@@ -211,6 +141,15 @@ func isStranded(addrs []netip.Addr, subnets []netip.Prefix) bool {
 
 	allForeign := len(addrs) > 0 && !fits[0] && !fits[1]
 	return allForeign || has != fits
+}
+
+// podNamer returns a function that names the pod behind a link. It reads the records once, when they are first needed.
+func podNamer(files conflist.Settings) func(netif.Link) string {
+	names := sync.OnceValue(func() map[string]string { return podNames(files) })
+	return func(link netif.Link) string {
+		owner, _ := netif.ParseOwner(link.Alias)
+		return cmp.Or(names()[link.Name], owner.ContainerID, "a pod")
+	}
 }
 
 // podNames maps link names to "namespace/name", for the pods whose plugin has sent a notice.

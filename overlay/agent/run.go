@@ -172,6 +172,9 @@ func (a *agent) addTargets(ctx context.Context) (err error) {
 	a.reporter = &status.Reporter{
 		Node: o.Node, Device: a.description.Device, Path: o.StatusFile, Log: a.log, Share: a.shareReport,
 	}
+	if o.files.RefusesBridge {
+		a.reporter.NoBridgeFor = o.Network
+	}
 	if o.StatusFile == "" {
 		return nil
 	}
@@ -306,6 +309,10 @@ func (a *agent) run(ctx context.Context) error {
 
 // prepare reads the state of the host that the first topology depends on.
 func (a *agent) prepare(ctx context.Context) error {
+	if err := a.opts.confirmPlugin(); err != nil {
+		return err
+	}
+
 	a.files.MadeFor = a.reporter.Inherit()
 	a.underlay.Inherited = a.files.MadeFor
 	if err := a.underlay.Follow(); err != nil {

@@ -213,7 +213,8 @@ func CheckBridges() error {
 	defer c.Close()
 
 	if _, err := c.Sysctl("net/bridge/bridge-nf-call-iptables"); err != nil {
-		return fmt.Errorf("policies cannot be enforced between the pods of this node: %w; load the module br_netfilter", err)
+		return fmt.Errorf("policies cannot be enforced between the pods of this node: %w; "+
+			"load the module br_netfilter, or route to the pods instead of bridging them", err)
 	}
 	return nil
 }

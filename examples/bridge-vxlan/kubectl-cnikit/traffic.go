@@ -184,7 +184,8 @@ func serviceFinding(probes []*probe) finding {
 	remote := filter(probes, func(one *probe) bool { return one.from != one.to })
 	if len(remote) > 0 && !slices.ContainsFunc(remote, (*probe).failed) {
 		f.Message = "Services fail only if client and backend are on the same node"
-		f.Fix = "if the node uses a bridge, load the module br_netfilter; otherwise read the log of its kube-proxy"
+		f.Fix = "if the node uses a bridge, load the module br_netfilter or switch the node to ptp; " +
+			"otherwise read the log of its kube-proxy"
 	}
 	return f
 }

@@ -13,6 +13,7 @@ import (
 	"log/slog"
 	"maps"
 	"net/netip"
+	"os"
 	"path/filepath"
 	"slices"
 	"strings"
@@ -49,6 +50,7 @@ type Settings struct {
 	DisableGC                       bool
 	Bandwidth                       bool // chain the plugin for bandwidth limits
 	Masqueraded                     bool // by the agent
+	RefusesBridge                   bool // the agent's report makes the bridge plugin refuse the network's pods
 
 	Template     *install.Template // nil: the default for Plugin
 	TemplateFile string            // replaces Template, if it exists
@@ -141,6 +143,12 @@ func (s *Settings) Load(ctx context.Context, log *slog.Logger) {
 			s.replaceable = append(s.replaceable, name)
 		}
 	}
+}
+
+// HasTemplate reports whether a template replaces the default conflist, even an invalid one. It needs no Load.
+func (s Settings) HasTemplate() bool {
+	_, err := os.Stat(s.TemplateFile)
+	return s.Template != nil || !errors.Is(err, fs.ErrNotExist)
 }
 
 func (s Settings) defaultType() string { return s.typeOf("cnikit-" + s.Plugin) }

@@ -259,6 +259,19 @@ func (s Settings) pluginDirs() []string {
 	return host.FindRuntime("/").BinDirs
 }
 
+// LacksPTP reports whether the runtime is known to lack the ptp plugin, and the agent cannot install it. It needs no
+// Load.
+func (s Settings) LacksPTP() bool {
+	ptp, dirs := s.typeOf(PTPType), s.pluginDirs()
+	switch {
+	case host.HasPlugin("/", dirs, ptp):
+		return false
+	case s.BinDir != "":
+		return !host.IsExecutable(s.source(ptp))
+	}
+	return host.HasPlugin("/", dirs, s.typeOf(BridgeType)) // otherwise the agent doesn't see the runtime's plugins
+}
+
 // Installed reports whether one of the directories below root has the first plugin of the conflist, or ours.
 func (s Settings) Installed(root string, dirs []string) bool {
 	return host.HasPlugin(root, dirs, s.First().Type) || host.HasPlugin(root, dirs, BridgeType)

@@ -198,6 +198,9 @@ func (s Settings) Attaches(podCIDRs []netip.Prefix) bool {
 	if err != nil || c.Name != s.Network || host.DeviceGone(s.Device) != "" {
 		return false
 	}
+	if s.RefusesBridge && KeysOf(c.Text)[0].Bridge != "" {
+		return false
+	}
 
 	for _, cidr := range podCIDRs {
 		if !bytes.Contains(c.Text, []byte(`"`+cidr.String()+`"`)) {

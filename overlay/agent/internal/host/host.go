@@ -191,11 +191,27 @@ func Setting(key string) string {
 // HasBridgeNetfilter reports whether br_netfilter is loaded or built in. The kernel does not load it on demand.
 func HasBridgeNetfilter() bool { return Setting("net/bridge/bridge-nf-call-iptables") != "" }
 
+// LacksBridgeNetfilter reports whether br_netfilter is certainly missing, and its sysctls are not just unreadable.
+func LacksBridgeNetfilter() bool {
+	conn, err := nl.Open()
+	if err != nil {
+		return false
+	}
+	defer conn.Close()
+
+	_, ofModule := conn.Sysctl("net/bridge/bridge-nf-call-iptables")
+	_, ofAnyKernel := conn.Sysctl("net/ipv4/ip_forward")
+	return errors.Is(ofModule, nl.ErrNotFound) && ofAnyKernel == nil
+}
+
+// NoBridgeNetfilter is the reason to avoid a bridge without that module.
+const NoBridgeNetfilter = "a bridge needs the module br_netfilter, which is not loaded"
+
 // BridgeObstacle returns why this kernel is unfit for a bridge, or "". WSL2's has br_netfilter, but no bridge family.
 func BridgeObstacle() string {
 	switch {
 	case !HasBridgeNetfilter():
-		return "a bridge needs the module br_netfilter, which is not loaded"
+		return NoBridgeNetfilter
 	case nft.LacksBridgeFamily():
 		return "policies on a bridge need the bridge family of nftables, which the kernel lacks"
 	}
@@ -208,7 +224,8 @@ func BridgeNetfilterFinding() reconcile.Finding {
 		Code: codes.BrNetfilterMissing, Subject: "br_netfilter",
 		Message: "br_netfilter is not loaded, so pods of this node cannot reach each other through a Service, " +
 			"and pods that a policy isolates do not start",
-		Fix: "run modprobe br_netfilter on the host, and add it to /etc/modules-load.d",
+		Fix: "run modprobe br_netfilter on the host, and add it to /etc/modules-load.d; or reboot the node, " +
+			"which then switches to ptp if it has -plugin=auto, no conflist template and no flannel migration",
 	}
 }
 

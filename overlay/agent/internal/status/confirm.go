@@ -8,14 +8,15 @@ import (
 
 // confirm names a socket in a ready report, and binds it unless the report is only inherited. The first pod of a node
 // waits for that socket, because the status file outlives "kubeadm reset". An abstract socket ends with the process,
-// and its name depends on the Pod CIDRs, so it never confirms the report of a former Node.
+// and its name depends on the Pod CIDRs, so it never confirms the report of a former Node. Nor does an agent that
+// refuses the bridge confirm a report that allows it, which stays in the file for a moment after the socket is bound.
 func (r *Reporter) confirm(current *Report) {
 	current.ConfirmSocket = ""
 	if r.File == nil || !current.Ready {
 		return
 	}
 
-	digest := sha256.Sum256(fmt.Append(nil, r.Path, current.PodCIDRs))
+	digest := sha256.Sum256(fmt.Append(nil, r.Path, current.PodCIDRs, current.NoBridgeFor))
 	name := fmt.Sprintf("@cnikit/ready-%x", digest[:8])
 	if !current.Inherited && name != r.confirmed {
 		r.bind(name)

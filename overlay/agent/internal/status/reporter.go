@@ -27,6 +27,7 @@ import (
 // concurrently.
 type Reporter struct {
 	Node, Device string
+	NoBridgeFor  string                             // see [Report]
 	Path         string                             // of the status file
 	File         opaque.Table[string, install.File] // the target of Path; nil: no status file
 	Log          *slog.Logger
@@ -195,6 +196,7 @@ func (r *Reporter) addTargets(current *Report, s reconcile.Status) {
 // publish shares a report, logs a change of readiness, and sets the status file's desired content.
 func (r *Reporter) publish(current Report, before *Report) {
 	current.Version = version
+	current.NoBridgeFor = r.NoBridgeFor
 	r.confirm(&current)
 	r.Share(&current, before)
 	last := r.last.Swap(&current)

@@ -340,32 +340,36 @@ func (o *Observer) assignedCIDRs() (cidrs []netip.Prefix) {
 }
 
 // FormerBridges returns a finding for each bridge of an earlier pod network or plugin.
-func (o *Observer) FormerBridges(links []netif.Link) (found reconcile.Findings) {
+func (o *Observer) FormerBridges(links []netif.Link, podName func(netif.Link) string) (found reconcile.Findings) {
 	for _, link := range links {
 		if o.isFormerBridge(link, links) {
-			found = append(found, o.formerBridgeFinding(link, links))
+			found = append(found, o.formerBridgeFinding(link, links, podName))
 		}
 	}
 	return found
 }
 
-func (o *Observer) formerBridgeFinding(link netif.Link, all []netif.Link) reconcile.Finding {
+func (o *Observer) formerBridgeFinding(
+	link netif.Link, all []netif.Link, podName func(netif.Link) string,
+) reconcile.Finding {
 	f := reconcile.Finding{Code: codes.FormerBridge, Subject: link.Name}
 	ours := link.Alias == bridge.Mark
-	hasPods := slices.ContainsFunc(all, func(port netif.Link) bool { return port.Master == link.Index })
-	if ours && !hasPods {
+	firstPort := slices.IndexFunc(all, func(port netif.Link) bool { return port.Master == link.Index })
+	if ours && firstPort < 0 {
 		f.Level = reconcile.Note
 		f.Message = link.Name + ": this network no longer uses the bridge, and no pods are left on it"
 		f.Fix = "run ip link delete " + link.Name + ", or let the next reboot remove it"
 		return f
 	}
 
-	owner := "another network with this node's Pod CIDR"
+	owner, pods := "another network with this node's Pod CIDR", "its pods"
 	if ours {
+		port := all[firstPort]
 		owner = "this network's former plugin configuration"
+		pods = fmt.Sprintf("its pods, such as %s at %s,", podName(port), port.Name)
 	}
-	f.Message = fmt.Sprintf("%s is the bridge of %s, and its pods cannot reach the pods of %s",
-		link.Name, owner, cmp.Or(o.Bridge, "the current plugin"))
+	f.Message = fmt.Sprintf("%s is the bridge of %s, and %s cannot reach the pods of %s",
+		link.Name, owner, pods, cmp.Or(o.Bridge, "the current plugin"))
 	f.Fix = "recreate the pods on that bridge, including those of DaemonSets, then run ip link delete " + link.Name
 	return f
 }
