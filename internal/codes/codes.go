@@ -53,7 +53,7 @@ const (
 // Firewall and flowtable
 const (
 	FirewallDropsTunnel  = "firewall-drops-tunnel" // the host's firewall drops tunnel packets
-	FirewallDropsPods    = "firewall-drops-pods"   // the host's firewall drops packets from or to pods; an advisory if that only affects [sockets bound to a node's IP](prepare-hosts.md#firewalld), or host ports that `acceptForward` had opened
+	FirewallDropsPods    = "firewall-drops-pods"   // the host's firewall drops packets from or to pods; an advisory if that only affects [sockets bound to a node's IP](prepare-hosts.md#firewalld), some ports for the node's own connections, or host ports that `acceptForward` had opened
 	FirewallShieldsNode  = "firewall-shields-node" // the host's firewall stops pods from reaching their own node, which may be intended
 	FirewallOpened       = "firewall-opened"       // `acceptForward` overrides a chain's drop policy, so host ports and NodePorts [are open](prepare-hosts.md#forward-with-the-policy-drop); this is only a note
 	FirewallUnreadable   = "firewall-unreadable"   // the host's rules cannot be read
@@ -76,7 +76,7 @@ const (
 	PodAddressUnknown      = "pod-address-unknown"      // the route to a ptp pod is lost, and its IP is ambiguous
 	PodCheckFailed         = "pod-check-failed"         // CHECK of a pod has failed
 	GCFailed               = "gc-failed"                // GC has failed, or has kept an attachment
-	BrNetfilterMissing     = "br-netfilter-missing"     // the module `br_netfilter` is not loaded
+	BrNetfilterMissing     = "br-netfilter-missing"     // the node has the bridge, but the module `br_netfilter` is [not loaded](configure.md#when-a-node-loses-br_netfilter)
 	BridgeInUse            = "bridge-in-use"            // the bridge has the gateway addresses of another network
 	BridgeUnusable         = "bridge-unusable"          // the bridge cannot be used for another reason
 	FormerBridge           = "former-bridge"            // the bridge of an earlier pod network or plugin remains; only a note if it is ours and empty
