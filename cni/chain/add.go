@@ -98,7 +98,7 @@ func (x run) delBeforeAdd(ctx context.Context, cached *record) error {
 	if len(failed) == 0 {
 		return x.cache().remove(x.call.key)
 	}
-	if slices.ContainsFunc(failed, transient) {
+	if slices.ContainsFunc(failed, causeMayPass) {
 		return joinPluginErrors(failed)
 	}
 
@@ -156,7 +156,8 @@ func (x run) attach(ctx context.Context) (result *cni.Result, err error) {
 		}
 
 		err = x.rollback(ctx, ran, raw, err)
-		if remains := (*RollbackError)(nil); errors.As(err, &remains) || !temporary(err) || !x.waitToRetry(ctx, err) {
+		undone := !errors.As(err, new(*RollbackError))
+		if !undone || !asksForRetry(err) || !x.waitToRetry(ctx, err) {
 			return nil, err
 		}
 	}

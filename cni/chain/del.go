@@ -92,7 +92,7 @@ func (x run) detach(ctx context.Context, cached *record) []*PluginError {
 	}
 
 	failed := delAll(old)
-	if len(failed) == 0 || slices.ContainsFunc(failed, cached.retryable) {
+	if len(failed) == 0 || slices.ContainsFunc(failed, cached.configMayStillWork) {
 		return failed
 	}
 
@@ -106,7 +106,7 @@ func (x run) detach(ctx context.Context, cached *record) []*PluginError {
 	if !old.BestEffortDel {
 		old.BestEffortDel = true
 		failed = append(failed, old.delInReverse(ctx, failed[0].Index, old.prevResult(cached))...)
-		if slices.ContainsFunc(failed, cached.retryable) {
+		if slices.ContainsFunc(failed, cached.configMayStillWork) {
 			return failed
 		}
 	}
@@ -116,11 +116,11 @@ func (x run) detach(ctx context.Context, cached *record) []*PluginError {
 	return delAll(x)
 }
 
-// retryable reports whether a DEL with the cached configuration may succeed later.
-func (r *record) retryable(e *PluginError) bool {
+// configMayStillWork reports whether a DEL with the cached configuration may succeed later.
+func (r *record) configMayStillWork(e *PluginError) bool {
 	// The configuration of an incomplete ADD may never have worked, and many plugins refuse a configuration with code 999.
 	if r.Incomplete {
-		return transient(e)
+		return causeMayPass(e)
 	}
 	return !refusesConfig(e)
 }

@@ -102,15 +102,15 @@ func (e *RollbackError) Unwrap() []error {
 // errNoAnswer is in the error of a call that reached Runner.Timeout.
 var errNoAnswer = errors.New("no answer")
 
-// temporary reports whether a plugin asked for a retry. A plugin that we stopped at its deadline may report the same
-// code, but that does not count.
-func temporary(err error) bool {
+// asksForRetry reports whether a plugin answered with code 11. A plugin that we stopped at its deadline may report the
+// same code, but that does not count.
+func asksForRetry(err error) bool {
 	var reported *cni.Error
 	return errors.As(err, &reported) && reported.Code == cni.CodeTryAgain && !errors.Is(err, errNoAnswer)
 }
 
-// transient reports whether a failure is known to have a cause that may pass. That includes a timeout.
-func transient(e *PluginError) bool {
+// causeMayPass reports whether a failure is known to have a passing cause: code 5 or 11, a timeout or a signal.
+func causeMayPass(e *PluginError) bool {
 	killed := e.ExitStatus < 0 && !refusesConfig(e)
 	return killed || e.Code == cni.CodeTryAgain || e.Code == cni.CodeIO
 }

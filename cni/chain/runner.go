@@ -164,7 +164,7 @@ func (x run) runPlugin(ctx context.Context, i int, p parameters) (result json.Ra
 			return nil
 		})
 
-		again := busy(err) || (repeatable && temporary(err))
+		again := busy(err) || (repeatable && asksForRetry(err))
 		if !again || !x.waitToRetry(ctx, err) {
 			return result, err
 		}
