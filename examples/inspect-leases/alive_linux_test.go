@@ -121,6 +121,21 @@ func TestCaches(t *testing.T) {
 	assert.Equal(t, all, n.leases(t))
 }
 
+// A runtime with WriteLibcni leaves a directory among libcni's files if it is killed while it stores a result.
+func TestStagingDirectory(t *testing.T) {
+	n := newNode(t)
+	n.add(t, "a")
+	all := n.leases(t)
+	for _, results := range []string{"cache/results", "cache/multus/results"} {
+		require.NoError(t, os.MkdirAll(n.path(results+"/.cnikit-1.tmp"), 0o700))
+		require.NoError(t, os.WriteFile(n.path(results+"/.cnikit-1.tmp/.2.tmp"), []byte("{"), 0o600))
+	}
+
+	out, err := n.inspect(t, "-grace", "0", "-delete")
+	require.NoError(t, err, out)
+	assert.Equal(t, all, n.leases(t))
+}
+
 // If containers are not visible, no lease is released.
 func TestHiddenContainer(t *testing.T) {
 	n := newNode(t)

@@ -89,6 +89,10 @@ func (a attached) readCache(dir, network string) error {
 	}
 
 	for _, e := range entries {
+		if e.IsDir() {
+			continue // libcni skips directories too, so cni/chain stages its files in one
+		}
+
 		path := filepath.Join(dir, e.Name())
 		data, err := os.ReadFile(path)
 		if errors.Is(err, fs.ErrNotExist) {
