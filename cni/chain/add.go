@@ -28,7 +28,8 @@ import (
 // An interface that is already in the cache, for any network, is refused with [ErrAttached]: a second ADD that
 // fails would remove the first attachment, and so would a DEL after this error. But if the network namespace of the
 // cached attachment is gone, as after a reboot, Add first deletes that attachment with the parameters of its ADD.
-// The new namespace may have the same path.
+// The new namespace may have the same path. An attachment that is only in Multus's list of the container's networks
+// is admitted if the namespace lacks the interface. Add never changes that list.
 //
 // Some plugins fail every DEL without a namespace, or after a failed ADD. So if the DEL of an earlier attachment to
 // this network fails, Add logs a warning and goes on, and that plugin's state for the old addresses may stay. Add fails
@@ -70,7 +71,11 @@ func (x run) admit(ctx context.Context) error {
 	}
 
 	k := x.call.key
-	cached, err := x.cache().load(k)
+	cached, err := x.cache().withoutMultus().load(k)
+	if errors.Is(err, ErrNotAttached) { // Multus's file must not hide a damaged record
+		cached, err = x.cache().load(k)
+	}
+
 	switch {
 	case errors.Is(err, ErrNotAttached):
 		return nil
@@ -78,7 +83,9 @@ func (x run) admit(ctx context.Context) error {
 		return fmt.Errorf("%w: %w; DEL it first", ErrAttached, err)
 	case err != nil:
 		return err
-	case !cached.Incomplete, cached.Version != recordVersion: // an inherited attachment may be in use
+	case cached.onlyPlanned(x.call.netns):
+		return nil
+	case !cached.Incomplete, cached.ofMultus: // it may be in use
 		return x.deleteIfEnded(ctx, cached)
 	}
 
@@ -96,7 +103,7 @@ func (x run) admit(ctx context.Context) error {
 func (x run) delBeforeAdd(ctx context.Context, cached *record) error {
 	failed := x.detach(ctx, cached)
 	if len(failed) == 0 {
-		return x.cache().remove(x.call.key)
+		return x.cache().withoutMultus().remove(x.call.key)
 	}
 	if slices.ContainsFunc(failed, causeMayPass) {
 		return joinPluginErrors(failed)
@@ -105,6 +112,15 @@ func (x run) delBeforeAdd(ctx context.Context, cached *record) error {
 	x.Log.Warn("continuing with ADD despite leftovers of an earlier ADD",
 		"attachment", x.call, "addresses", cached.addresses(), "error", joinPluginErrors(failed))
 	return nil
+}
+
+// delOtherNetwork deletes another network's attachment of the interface that is being added. Every failure counts,
+// because the ADD does not replace that record, and a later DEL of it would remove the new interface.
+func (x run) delOtherNetwork(ctx context.Context, cached *record) error {
+	if err := joinPluginErrors(x.detach(ctx, cached)); err != nil {
+		return err
+	}
+	return x.cache().withoutMultus().remove(x.call.key)
 }
 
 // admitInterface refuses an interface that is attached to another network, unless that attachment's namespace is gone.
@@ -118,6 +134,9 @@ func (x run) admitInterface(ctx context.Context) error {
 
 		if e.record == nil {
 			return attachedElsewhere(e.key)
+		}
+		if e.record.onlyPlanned(x.call.netns) {
+			continue
 		}
 		if err := x.deleteIfEnded(ctx, e.record); err != nil {
 			return err
@@ -137,7 +156,7 @@ func (x run) attach(ctx context.Context) (result *cni.Result, err error) {
 		return nil, err
 	}
 
-	_, loadErr := x.cache().load(x.call.key)
+	_, loadErr := x.cache().withoutMultus().load(x.call.key)
 	x.hasLeftovers = loadErr == nil
 	x.identity = identify(x.call.netns)
 
@@ -232,7 +251,7 @@ func (x run) rollback(ctx context.Context, ran int, previous json.RawMessage, ca
 		return cause
 	}
 
-	if err := x.cache().remove(x.call.key); err != nil {
+	if err := x.cache().withoutMultus().remove(x.call.key); err != nil {
 		return fmt.Errorf("%w; %w", cause, err)
 	}
 	return cause

@@ -39,6 +39,7 @@ type record struct {
 
 	args         cni.Args
 	lacksDropIns bool // Config has only the inlined plugins
+	ofMultus     bool // from Multus's file, which does not show whether the ADD has begun
 }
 
 // result returns the cached result as a document of the given version.
@@ -94,6 +95,16 @@ func (r Runner) cache() cache {
 	return c
 }
 
+// withoutMultus returns the cache that an ADD may change. Multus writes its file before the ADD, and needs it for the
+// DEL.
+func (c cache) withoutMultus() cache {
+	c.inherited = slices.DeleteFunc(slices.Clone(c.inherited), func(other inherited) bool {
+		_, ofMultus := other.(multusCache)
+		return ofMultus
+	})
+	return c
+}
+
 // makeDirs creates the directories that an ADD writes to.
 func (c cache) makeDirs() error {
 	if err := makeDir(c.dir); err != nil || c.libcni == "" {
@@ -104,7 +115,7 @@ func (c cache) makeDirs() error {
 
 func (c cache) path(k key) string { return filepath.Join(c.dir, k.fileName()) }
 
-// save stores the record of k. An incomplete record begins a new ADD, so it also replaces the inherited ones.
+// save stores the record of k. An incomplete record begins a new ADD, so it also replaces libcni's.
 func (c cache) save(k key, r record) error {
 	r.Version = recordVersion
 	r.setKey(k)
@@ -119,7 +130,7 @@ func (c cache) save(k key, r record) error {
 	}
 
 	if r.Incomplete {
-		return c.removeInherited(k)
+		return c.withoutMultus().removeInherited(k)
 	}
 	return nil
 }
@@ -135,7 +146,7 @@ func (c cache) saveForLibcni(k key, r record) error {
 }
 
 // supersedes reports whether r is a finished ADD, and other an incomplete one of the same attachment in another cache.
-// Then r is the newer one, because an ADD begins by removing the inherited records: its process was killed just after
+// Then r is the newer one, because an ADD begins by removing libcni's records: its process was killed just after
 // it had stored r, or libcni has added the container since.
 func (r *record) supersedes(other *record) bool {
 	if r == nil || other == nil {

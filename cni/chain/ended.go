@@ -97,10 +97,9 @@ func (x run) deleteIfEnded(ctx context.Context, cached *record) error {
 	x.Log.Warn("deleting an attachment whose network namespace is gone", "attachment", x.call, "netns", x.call.netns)
 	x.call.netns = "" // the path may lead to another namespace
 
-	// The ADD does not replace another network's record, and a later DEL of that would remove the new interface.
 	del := x.delBeforeAdd
 	if otherNetwork {
-		del = x.del
+		del = x.delOtherNetwork
 	}
 	if err := del(ctx, cached); err != nil {
 		return fmt.Errorf("delete %s, whose network namespace is gone: %w", k, err)

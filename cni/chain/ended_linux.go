@@ -54,7 +54,7 @@ func withSocket(use func(fd int) error) error {
 
 // namespaceEnded reports whether next is a network namespace, and no visible namespace has the attachment.
 func (f hostRefs) namespaceEnded(next string) bool {
-	if found, err := f.foundAt(next, byName); found || err != nil {
+	if !f.absentFrom(next) {
 		return false
 	}
 
@@ -80,6 +80,12 @@ func (f hostRefs) namespaceEnded(next string) bool {
 		seen[name] = err == nil
 	}
 	return true
+}
+
+// absentFrom reports whether the path of a new ADD leads to a network namespace without the attachment.
+func (f hostRefs) absentFrom(path string) bool {
+	found, err := f.foundAt(path, byName)
+	return err == nil && !found
 }
 
 // A match says how much evidence ties an interface to the attachment. It depends on how we reached the namespace.

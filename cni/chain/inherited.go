@@ -25,6 +25,12 @@ type inherited interface {
 // libcni. We need these files for attachments whose libcni cache file is missing or partly written.
 type multusCache string
 
+// onlyPlanned reports whether Multus has listed the attachment but not created it: the namespace of the ADD, at path,
+// lacks the interface.
+func (r *record) onlyPlanned(path string) bool {
+	return r.ofMultus && r.hostRefs().absentFrom(path)
+}
+
 // delegate is one network in a Multus cache file.
 type delegate struct {
 	*record
@@ -73,7 +79,7 @@ func parseDelegate(containerID string, i int, item json.RawMessage) delegate {
 
 	r := &record{
 		Network: network, ContainerID: containerID, IfName: cmp.Or(o.Text("ifnameRequest"), ifName),
-		Config: config, Incomplete: true, Capabilities: map[string]json.RawMessage{},
+		Config: config, Incomplete: true, Capabilities: map[string]json.RawMessage{}, ofMultus: true,
 	}
 	for capability, stored := range map[string]string{
 		"mac": "macRequest", "ips": "ipRequest", "infinibandGUID": "infinibandGUIDRequest", "deviceID": "deviceID",

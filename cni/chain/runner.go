@@ -43,7 +43,7 @@ type Runner struct {
 	CacheDir string
 	// LibcniDirs lists cache directories of libcni and Multus, usually /var/lib/cni and /var/lib/cni/multus, for a runtime
 	// that replaces them while containers run. Their attachments count as cached: Check, Del, GC and Cached use them,
-	// and a successful DEL removes them there.
+	// and a successful DEL removes them there. Multus itself may keep writing its files, which Add only reads.
 	LibcniDirs []string
 	// WriteLibcni makes Add store its result in the first of LibcniDirs, in libcni's format, so that you can roll back to
 	// libcni while containers run. Earlier attachments stay where they are. CacheDir still has the locks, the incomplete
