@@ -6,9 +6,7 @@ import (
 	"encoding/json"
 	"errors"
 	"fmt"
-	"os"
 	"slices"
-	"strings"
 
 	"github.com/cnikit/cnikit/cni"
 )
@@ -25,9 +23,9 @@ import (
 // A missing or damaged cache file is not an error; the plugins of l then get no result.
 //
 // Omitted parameters come from the cache, except a NetNS that could mislead the plugins: a path below /proc, a plain
-// file, a namespace that is evidently not the container's, or a path that another cached container has too, unless it
-// evidently is this one's. Otherwise the path is passed even if it leads nowhere, because some plugins reset their
-// device only if they get one.
+// file, a namespace that is evidently not the container's, or one in which the interface may belong to another cached
+// container. Otherwise the path is passed even if it leads nowhere, because some plugins reset their device only if
+// they get one.
 func (r Runner) Del(ctx context.Context, l *List, a Attachment) error {
 	c, err := newCall(l, a)
 	if err != nil {
@@ -38,32 +36,25 @@ func (r Runner) Del(ctx context.Context, l *List, a Attachment) error {
 	return x.runLocked(ctx, cni.CommandDel, func(ctx context.Context) error {
 		cached := x.cachedAdd()
 		x.call = x.call.fillFromCache(cached)
-		if c.netns == "" && (x.pathMayBeReused(cached) || cached.pathReplaced()) {
-			x.call.netns = ""
+		if c.netns == "" {
+			x.call.netns = x.cachedPath(cached)
 		}
 		return x.del(ctx, cached)
 	})
 }
 
-// pathMayBeReused reports whether the cached path may now lead to the namespace of another container.
-// It returns true if the cache cannot be read.
-func (x run) pathMayBeReused(cached *record) bool {
-	if x.call.netns == "" {
-		return false
+// cachedPath returns the path for a DEL whose caller passes none. It is empty if the cache cannot be read.
+func (x run) cachedPath(cached *record) string {
+	if cached == nil || cached.NetNS == "" {
+		return ""
 	}
 
 	entries, err := x.cache().list()
 	if err != nil {
 		x.Log.Warn("deleting without the namespace", "attachment", x.call, "error", err)
-		return true
+		return ""
 	}
-	return pathUsersOf(entries).mayBeReused(cached)
-}
-
-// pathReplaced reports whether something else has taken the place of the container's namespace at the cached path.
-// Plugins fail every DEL with a plain file, and would remove an interface from another container's namespace.
-func (r *record) pathReplaced() bool {
-	return r != nil && r.NetNS != "" && r.hostRefs().pathReplaced()
+	return pathForDel(cached, entries)
 }
 
 // del runs DEL and removes the attachment from the cache.
@@ -192,35 +183,4 @@ func (x run) prevResult(cached *record) json.RawMessage {
 		return nil
 	}
 	return raw
-}
-
-// pathUsers maps each netns path to the set of container IDs that were attached with it.
-type pathUsers map[string]map[string]bool
-
-func pathUsersOf(entries []entry) pathUsers {
-	held := make(pathUsers)
-	for _, e := range entries {
-		if e.record == nil {
-			continue
-		}
-		if held[e.record.NetNS] == nil {
-			held[e.record.NetNS] = make(map[string]bool)
-		}
-		held[e.record.NetNS][e.record.ContainerID] = true
-	}
-	return held
-}
-
-// mayBeReused reports whether a record's path may now lead to another container's namespace, as under /proc, where PIDs
-// are reused. A DEL there could affect that container. Omitting the path is safe, because DEL must work without it.
-func (h pathUsers) mayBeReused(r *record) bool {
-	if r == nil || r.NetNS == os.DevNull { // containers without a namespace share that path
-		return false
-	}
-	if strings.HasPrefix(r.NetNS, "/proc/") {
-		return true
-	}
-
-	// The other record may be a dead container's. Without the path, this one would keep its interface but lose its lease.
-	return len(h[r.NetNS]) > 1 && !r.hostRefs().pathConfirmed()
 }

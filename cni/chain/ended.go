@@ -4,6 +4,8 @@ import (
 	"cmp"
 	"context"
 	"fmt"
+	"net"
+	"strings"
 	"time"
 
 	"github.com/cnikit/cnikit/cni"
@@ -15,6 +17,20 @@ type identity struct {
 	Boot   string `json:"boot"` // the kernel's boot_id
 	Inode  uint64 `json:"inode"`
 	Cookie uint64 `json:"cookie,omitempty"` // unique within a boot; 0 before Linux 5.14, or if setns is denied
+}
+
+// compare reports whether two identities are of the same namespace, and whether they suffice to tell.
+func (id *identity) compare(other *identity) (same, known bool) {
+	switch {
+	case id == nil || other == nil:
+		return false, false
+	case id.Boot != other.Boot || id.Inode != other.Inode:
+		return false, true
+	case id.Cookie == 0 || other.Cookie == 0: // the kernel reuses inode numbers
+		return false, false
+	default:
+		return id.Cookie == other.Cookie, true
+	}
 }
 
 // hostRefs holds what we need to recognize a cached attachment on the host.
@@ -48,6 +64,11 @@ func (r *record) hostRefs() hostRefs {
 		}
 	}
 	return f
+}
+
+// hasMAC reports whether link has the MAC address of the attachment.
+func (f hostRefs) hasMAC(link net.Interface) bool {
+	return f.mac != "" && strings.EqualFold(f.mac, link.HardwareAddr.String())
 }
 
 // vethRemovalTimeout is how long we wait for the kernel to delete the veth pair of a destroyed namespace.

@@ -5,11 +5,9 @@ import (
 	"errors"
 	"io/fs"
 	"net"
-	"net/netip"
 	"os"
 	"path/filepath"
 	"slices"
-	"strings"
 
 	"golang.org/x/sys/unix"
 
@@ -106,7 +104,7 @@ func (f hostRefs) foundAt(path string, required match) (found bool, err error) {
 	}
 	defer ns.Close() //nolint:errcheck // opened for reading
 
-	if same, known := f.compareIdentity(ns); known {
+	if same, known := f.identity.compare(identityOf(ns)); known {
 		return same, nil
 	}
 
@@ -116,25 +114,6 @@ func (f hostRefs) foundAt(path string, required match) (found bool, err error) {
 		return err
 	})
 	return found, err
-}
-
-// compareIdentity reports whether ns is the attachment's namespace, and whether the identities suffice to tell.
-func (f hostRefs) compareIdentity(ns *netns.NS) (same, known bool) {
-	old := f.identity
-	if old == nil {
-		return false, false
-	}
-
-	switch current := identityOf(ns); {
-	case current == nil:
-		return false, false
-	case current.Boot != old.Boot || current.Inode != old.Inode:
-		return false, true
-	case current.Cookie == 0 || old.Cookie == 0: // the kernel reuses inode numbers
-		return false, false
-	default:
-		return current.Cookie == old.Cookie, true
-	}
 }
 
 // matchesLink reports whether link is the attachment's interface. It must run in the link's namespace.
@@ -154,89 +133,6 @@ func (f hostRefs) matchesLink(link net.Interface, required match) bool {
 	return err != nil || slices.ContainsFunc(addrs, func(addr net.Addr) bool {
 		return slices.ContainsFunc(f.ips, func(ip cni.IP) bool { return ip.Address.String() == addr.String() })
 	})
-}
-
-// hasMAC reports whether link has the MAC address of the attachment.
-func (f hostRefs) hasMAC(link net.Interface) bool {
-	return f.mac != "" && strings.EqualFold(f.mac, link.HardwareAddr.String())
-}
-
-// pathReplaced reports whether the cached path leads to a file that is no network namespace, or to the namespace of
-// another container. When in doubt, it returns false.
-func (f hostRefs) pathReplaced() bool {
-	// A runtime passes /dev/null on purpose, for a container without a namespace.
-	if info, err := os.Stat(f.netns); err != nil || info.Mode()&fs.ModeDevice != 0 {
-		return false
-	}
-
-	ns, err := netns.Open(f.netns)
-	if err != nil {
-		return errors.Is(err, netns.ErrNotNetNS)
-	}
-	defer ns.Close() //nolint:errcheck // opened for reading
-
-	if same, known := f.compareIdentity(ns); known {
-		return !same
-	}
-
-	// In our own namespace the name is enough: the host's interface has no IP if it is a port of a bridge or a bond.
-	isForeign := f.foreignLink
-	if isOwnNamespace(ns) {
-		isForeign = func(link net.Interface) bool { return link.Name == f.ifName }
-	}
-
-	foreign := false
-	err = ns.Call(func() error {
-		links, err := net.Interfaces()
-		foreign = !slices.ContainsFunc(links, f.hasMAC) && slices.ContainsFunc(links, isForeign)
-		return err
-	})
-	return err == nil && foreign
-}
-
-// pathConfirmed reports whether the namespace's cookie proves that the cached path still leads to the container.
-func (f hostRefs) pathConfirmed() bool {
-	ns, err := netns.Open(f.netns)
-	if err != nil {
-		return false
-	}
-	defer ns.Close() //nolint:errcheck // opened for reading
-
-	same, _ := f.compareIdentity(ns)
-	return same
-}
-
-// isOwnNamespace reports whether the calling thread is in ns.
-func isOwnNamespace(ns *netns.NS) bool {
-	own, err := netns.Current()
-	if err != nil {
-		return false
-	}
-	defer own.Close() //nolint:errcheck // opened for reading
-
-	return own.Equal(ns)
-}
-
-// foreignLink reports whether link has the name of the attachment's interface, but another MAC address and other IPs.
-// Either difference alone proves nothing, because a container may change its addresses. It must run in the link's
-// namespace.
-func (f hostRefs) foreignLink(link net.Interface) bool {
-	if link.Name != f.ifName || f.mac == "" || f.hasMAC(link) || len(f.ips) == 0 {
-		return false
-	}
-
-	addrs, _ := link.Addrs() // without addresses there is no evidence
-	hasOtherIP := false
-	for _, addr := range addrs {
-		prefix, err := netip.ParsePrefix(addr.String())
-		if err != nil || slices.ContainsFunc(f.ips, func(ip cni.IP) bool { return ip.Address.Addr() == prefix.Addr() }) {
-			return false
-		}
-
-		ofTheKernel := prefix.Addr().Is6() && prefix.Addr().IsLinkLocalUnicast()
-		hasOtherIP = hasOtherIP || !ofTheKernel
-	}
-	return hasOtherIP
 }
 
 // paired reports whether the host has a veth or netkit device with this name. When in doubt, it returns true.

@@ -13,7 +13,6 @@ import (
 	"github.com/stretchr/testify/require"
 
 	"github.com/cnikit/cnikit/cni"
-	"github.com/cnikit/cnikit/internal/kernel/netns"
 	"github.com/cnikit/cnikit/internal/test/testenv"
 )
 
@@ -59,9 +58,7 @@ func createInterface(t *testing.T, path string) {
 	if identify(path).Cookie != 0 {
 		return
 	}
-
-	ip := exec.Command(testenv.Tool(t, "ip"), strings.Fields(ownMAC)...)
-	require.NoError(t, netns.Within(path, ip.Run))
+	runIP(t, path, ownMAC)
 }
 
 // Some plugins, such as the reference sbr, fail every DEL without a namespace.

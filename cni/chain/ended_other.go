@@ -2,14 +2,14 @@
 
 package chain
 
+import "github.com/cnikit/cnikit/internal/kernel/netns"
+
 func identify(string) *identity { return nil }
+
+func identityOf(*netns.NS) *identity { return nil }
 
 func (hostRefs) namespaceEnded(string) bool { return false }
 
 func (hostRefs) absentFrom(string) bool { return false }
-
-func (hostRefs) pathReplaced() bool { return false }
-
-func (hostRefs) pathConfirmed() bool { return false }
 
 func paired(string) bool { return true }

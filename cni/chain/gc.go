@@ -108,29 +108,30 @@ func (x run) deleteStale(ctx context.Context, entries []entry, valid []cni.Attac
 		keep[key{x.list.Name, a.ContainerID, a.IfName}] = true
 	}
 
-	held := pathUsersOf(entries)
+	remaining := slices.Clone(entries)
 	var errs []error
-	for _, e := range entries {
+	for i, e := range entries {
 		if e.key.network == "" {
 			x.Log.Warn("cache file is damaged and its name does not identify an attachment", "file", e.file, "error", e.err)
 		}
 		if e.key.network != x.list.Name || keep[e.key] {
 			continue
 		}
-		if err := x.deleteCached(ctx, e, held); err != nil {
+
+		if err := x.deleteCached(ctx, e, remaining); err != nil {
 			errs = append(errs, fmt.Errorf("collect garbage: delete stale %s: %w", e.key, err))
+			continue
 		}
+		remaining[i] = entry{} // so that the last container of a shared namespace gets its path
 	}
 	return errors.Join(errs...)
 }
 
 // deleteCached runs DEL for a cached attachment with the parameters of its ADD.
-func (x run) deleteCached(ctx context.Context, e entry, held pathUsers) error {
+func (x run) deleteCached(ctx context.Context, e entry, cached []entry) error {
 	x.call = call{key: e.key}.fillFromCache(e.record)
+	x.call.netns = pathForDel(e.record, cached)
 	x.BestEffortDel = true
-	if held.mayBeReused(e.record) || e.record.pathReplaced() {
-		x.call.netns = ""
-	}
 
 	if e.err != nil {
 		x.Log.Warn("deleting without the cached result", "attachment", x.call, "error", e.err)

@@ -35,11 +35,16 @@ func mountNamespace(t *testing.T, path string, commands ...string) {
 		assert.NoError(t, ns.Close())
 		assert.NoError(t, netns.Remove(path))
 	})
+	runIP(t, path, commands...)
+}
 
+// runIP runs ip(8) in the namespace at path.
+func runIP(t *testing.T, path string, commands ...string) {
+	t.Helper()
 	ip := exec.Command(testenv.Tool(t, "ip"), "-batch", "-")
 	ip.Stdin = strings.NewReader(strings.Join(commands, "\n"))
 	ip.Stderr = t.Output()
-	require.NoError(t, ns.Do(ip.Run))
+	require.NoError(t, netns.Within(path, ip.Run))
 }
 
 // attachedAt returns a kit that has attached container c1 at path, with this result.
@@ -215,6 +220,88 @@ func TestCachedPathThatADeadContainerHadToo(t *testing.T) {
 	calls := k.seen()
 	assert.Equal(t, path, calls[0].Inv.NetNS, "the live container")
 	assert.Empty(t, calls[1].Inv.NetNS, "the dead one")
+}
+
+// successorResult describes the interface that otherMAC and otherIP create.
+const successorResult = `{"interfaces":[{"name":"eth0","mac":"02:00:00:00:00:0b","sandbox":"x"}],
+	"ips":[{"address":"10.0.0.3/24","interface":0}]}`
+
+// addSuccessor caches another container, which the network "other" has attached at path.
+func (k *kit) addSuccessor(path string, change func(*record)) {
+	k.t.Helper()
+	r := record{
+		Network: "other", ContainerID: "c2", IfName: "eth0", NetNS: path, Identity: identify(path),
+		CNIVersion: "1.0.0", Result: []byte(successorResult),
+	}
+	change(&r)
+	require.NoError(k.t, k.cache().save(r.key(), r))
+}
+
+// A cookie identifies the namespace, but not the owner of an interface in it.
+func TestCachedPathOfASharedNamespace(t *testing.T) {
+	testenv.Root(t)
+	testenv.Kernel(t, testenv.Veth)
+	const thirdMAC = "link set eth0 address 02:00:00:00:00:0c"
+	theirs, ours := []string{otherMAC, otherIP}, []string{ownMAC, ownIP}
+	unchanged := func(*record) {}
+	incomplete := func(r *record) { r.Incomplete, r.Result = true, nil }
+	pathInResult := func(r *record) { // as containerd 1.6 stores it
+		r.Result = []byte(strings.Replace(successorResult, `"x"`, `"`+r.NetNS+`"`, 1))
+		r.NetNS, r.Identity = "", nil
+	}
+
+	for name, test := range map[string]struct {
+		commands  []string
+		successor func(*record)
+		passed    bool
+	}{
+		"their interface":              {theirs, unchanged, false},
+		"their ADD is incomplete":      {theirs, incomplete, false},
+		"their record has no cookie":   {theirs, func(r *record) { r.Identity.Cookie = 0 }, false},
+		"their record has no identity": {theirs, func(r *record) { r.Identity = nil }, false},
+		"their path is in the result":  {theirs, pathInResult, false},
+		"their path is gone":           {theirs, func(r *record) { r.NetNS = "/absent" }, false},
+		"no interface":                 {nil, unchanged, false},
+		"our MAC and their IP":         {[]string{ownMAC, otherIP}, unchanged, false},
+		"our IP and a third MAC":       {[]string{ownMAC, thirdMAC, ownIP}, unchanged, false},
+		"both results are the same":    {ours, func(r *record) { r.Result = []byte(wholeResult) }, false},
+		"ours, and they have no MAC":   {ours, incomplete, false},
+		"our interface":                {ours, unchanged, true},
+		"ours, and libcni's record":    {ours, func(r *record) { r.Identity = nil }, true},
+		"theirs has another name":      {nil, func(r *record) { r.IfName = "net1" }, true},
+		"theirs is of another boot":    {nil, func(r *record) { r.Identity.Boot = "earlier" }, true},
+		"the same container's":         {nil, func(r *record) { r.ContainerID = "c1" }, true},
+	} {
+		for _, theirName := range []string{"shared", "alias"} {
+			t.Run(name+"/"+theirName, func(t *testing.T) {
+				if test.passed && theirName == "shared" {
+					testenv.Since(t, 5, 14, "SO_NETNS_COOKIE")
+				}
+				path := filepath.Join(t.TempDir(), "shared")
+				alias := filepath.Join(t.TempDir(), "alias")
+				mountNamespace(t, path, test.commands...)
+				require.NoError(t, os.Symlink(path, alias))
+
+				k, l := attachedAt(t, path, wholeResult)
+				k.addSuccessor(map[string]string{"shared": path, "alias": alias}[theirName], test.successor)
+				assertPathOfDeletions(t, k, l, map[bool]string{true: path}[test.passed])
+			})
+		}
+	}
+}
+
+// Otherwise nobody would remove the interface.
+func TestGCPassesASharedPathToItsLastContainer(t *testing.T) {
+	testenv.Root(t)
+	path := filepath.Join(t.TempDir(), "shared")
+	mountNamespace(t, path)
+	k, l := attachedAt(t, path, wholeResult)
+	k.addSuccessor(path, func(r *record) { r.Network = "net" })
+
+	require.NoError(t, k.GC(t.Context(), l, nil))
+	calls := k.seen()
+	assert.Empty(t, calls[0].Inv.NetNS)
+	assert.Equal(t, path, calls[1].Inv.NetNS)
 }
 
 func TestCachedPathThatLeadsToTheHost(t *testing.T) {
