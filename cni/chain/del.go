@@ -26,6 +26,9 @@ import (
 // file, a namespace that is evidently not the container's, or one in which the interface may belong to another cached
 // container. Otherwise the path is passed even if it leads nowhere, because some plugins reset their device only if
 // they get one.
+//
+// Del trusts a NetNS that you pass, and checks none of this. The plugins remove the interface IfName from whichever
+// namespace is there now, even another container's or the host's. If you are not sure, leave NetNS empty.
 func (r Runner) Del(ctx context.Context, l *List, a Attachment) error {
 	c, err := newCall(l, a)
 	if err != nil {
