@@ -34,6 +34,7 @@ import (
 // Some plugins fail every DEL without a namespace, or after a failed ADD. So if the DEL of an earlier attachment to
 // this network fails, Add logs a warning and goes on, and that plugin's state for the old addresses may stay. Add fails
 // if a later DEL may succeed (after code 5 or 11, a timeout or a signal), or if the attachment is another network's.
+// If the new ADD fails too, the old result stays in the cache for the next DEL, GC or Add.
 func (r Runner) Add(ctx context.Context, l *List, a Attachment) (*cni.Result, error) {
 	c, err := newCall(l, a)
 	if err == nil {
@@ -110,7 +111,7 @@ func (x run) delBeforeAdd(ctx context.Context, cached *record) error {
 	}
 
 	x.Log.Warn("continuing with ADD despite leftovers of an earlier ADD",
-		"attachment", x.call, "addresses", cached.addresses(), "error", joinPluginErrors(failed))
+		"attachment", x.call, "addresses", cmp.Or(cached.Earlier, cached).addresses(), "error", joinPluginErrors(failed))
 	return nil
 }
 
@@ -156,8 +157,12 @@ func (x run) attach(ctx context.Context) (result *cni.Result, err error) {
 		return nil, err
 	}
 
-	_, loadErr := x.cache().withoutMultus().load(x.call.key)
-	x.hasLeftovers = loadErr == nil
+	leftovers, err := x.cache().withoutMultus().load(x.call.key)
+	if err != nil && !errors.Is(err, ErrNotAttached) {
+		return nil, fmt.Errorf("add attachment: %w", err)
+	}
+	x.hasLeftovers = leftovers != nil
+	x.earlier = x.earlierAdd(leftovers)
 	x.identity = identify(x.call.netns)
 
 	for ; ; x.retry++ {
@@ -180,6 +185,24 @@ func (x run) attach(ctx context.Context) (result *cni.Result, err error) {
 			return nil, err
 		}
 	}
+}
+
+// earlierAdd returns the finished ADD in a record that could not be deleted, or nil. Its result may be all that names
+// an address, so it stays in the cache until the container has started.
+func (x run) earlierAdd(leftovers *record) *record {
+	if leftovers == nil {
+		return nil
+	}
+	if leftovers.Incomplete {
+		return leftovers.Earlier
+	}
+
+	// The record may be libcni's, whose configuration lacks the drop-ins and may be unusable.
+	earlier := *leftovers
+	earlier.Version = recordVersion
+	earlier.Args = leftovers.args.String()
+	earlier.Config = cmp.Or(x.cachedList(leftovers), x.list).source.Encode()
+	return &earlier
 }
 
 // add runs ADD. It returns the last valid result and the number of plugins that may have created resources.
@@ -217,6 +240,9 @@ func (x run) save(result json.RawMessage) error {
 		Incomplete:   result == nil,
 		Nonce:        strconv.FormatUint(rand.Uint64(), 16),
 		args:         x.call.args,
+	}
+	if r.Incomplete {
+		r.Earlier = x.earlier
 	}
 
 	if x.WriteLibcni && !r.Incomplete { // libcni has no format for an incomplete ADD

@@ -36,6 +36,8 @@ type record struct {
 	Incomplete   bool                       `json:"incomplete,omitempty"` // the ADD has begun, and Result is null
 	// Nonce tells apart two ADDs of the same attachment. File timestamps and inode numbers cannot, because they repeat.
 	Nonce string `json:"nonce,omitempty"`
+	// Earlier is, in an incomplete record, the finished ADD that it has replaced, until a DEL of that succeeds.
+	Earlier *record `json:"earlier,omitempty"`
 
 	args         cni.Args
 	lacksDropIns bool // Config has only the inlined plugins
@@ -237,6 +239,9 @@ func readRecord(path string) (*record, error) {
 		if r.args, err = cni.ParseArgs(r.Args); err != nil {
 			return nil, fmt.Errorf("%w: %w", ErrDamaged, err)
 		}
+	}
+	if r.Earlier != nil {
+		r.Earlier.args, _ = cni.ParseArgs(r.Earlier.Args) // libcni stores invalid ones too; DEL then gets none
 	}
 	return &r, nil
 }

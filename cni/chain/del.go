@@ -18,7 +18,8 @@ import (
 //
 // The plugins, their configuration and the version come from the ADD, even if l has changed since. If one of these
 // plugins is no longer installed or refuses the old configuration, Del runs the other plugins, and then the changed l.
-// An incomplete attachment is always deleted on a best-effort basis.
+// An incomplete attachment is always deleted on a best-effort basis. If it is a failed restart that has kept the
+// previous result, the plugins get a second DEL, with that result and the configuration and parameters of its ADD.
 //
 // A missing or damaged cache file is not an error; the plugins of l then get no result.
 //
@@ -71,9 +72,32 @@ func (x run) del(ctx context.Context, cached *record) error {
 	return nil
 }
 
-// detach runs DEL with the list that the ADD used. It falls back to the current list if the old one is not cached, or
-// would fail forever.
+// detach runs DEL for a cached ADD, and then for the earlier one that it may hold.
 func (x run) detach(ctx context.Context, cached *record) []*PluginError {
+	failed := x.delAsAdded(ctx, cached)
+	if cached == nil || cached.Earlier == nil {
+		return failed
+	}
+
+	// The earlier namespace is gone. The path stays the newer ADD's, because some plugins fail without one.
+	x.call.args = cached.Earlier.args
+	x.call.capabilities = cached.Earlier.Capabilities
+	x.BestEffortDel = true
+	if more := x.delAsAdded(ctx, cached.Earlier); len(more) > 0 {
+		return append(failed, more...)
+	}
+
+	// Its addresses are free for other containers now, so another DEL should not name them.
+	cached.Earlier = nil
+	if len(failed) > 0 {
+		_ = x.cache().save(x.call.key, *cached) // otherwise that DEL is repeated
+	}
+	return failed
+}
+
+// delAsAdded runs DEL with the list that the ADD used. It falls back to the current list if the old one is not cached,
+// or would fail forever.
+func (x run) delAsAdded(ctx context.Context, cached *record) []*PluginError {
 	delAll := func(x run) []*PluginError { return x.delInReverse(ctx, len(x.list.Plugins), x.prevResult(cached)) }
 	if cached != nil && cached.Incomplete {
 		x.BestEffortDel = true

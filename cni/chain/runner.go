@@ -97,6 +97,7 @@ type run struct {
 	hasLeftovers bool // an earlier ADD could not be deleted
 
 	identity *identity // ADD: identifies the container's network namespace
+	earlier  *record   // ADD: a finished ADD among the leftovers
 }
 
 func (r Runner) run(l *List, c call) run {
