@@ -49,8 +49,11 @@ func (l Local) onLink(a netip.Addr) bool {
 // A Topology is the network from the point of view of one node.
 //
 // It usually comes from [Plan] or a [Tracker], but you can also build one and pass it to [Backend].SetTopology. Each
-// [Peer] then needs Name, MAC, Underlay and PodCIDRs, and no two may share a value. For a node without pods, list its
-// tunnel IP as a /32 or /128.
+// [Peer] then needs Name and PodCIDRs, and the MAC and Underlay that its backend uses; no two may share a value. For a
+// node without pods, list its tunnel IP as a /32 or /128. Convert a net.IP with [netip.Addr.Unmap].
+//
+// The backends in this module refuse an unusable local node before they change anything. They leave out an unusable
+// peer, and name it in the error of SetTopology or in [Description].Problems.
 type Topology struct {
 	Self     *Peer     // nil: the local node is absent or unusable, see Problems
 	Peers    []Peer    // the other usable nodes, sorted by name

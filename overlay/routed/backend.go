@@ -162,7 +162,7 @@ func (b *backend) SetTopology(t overlay.Topology) error {
 	defer b.mu.Unlock()
 
 	if t.Self != nil {
-		if err := checkSelf(*t.Self); err != nil {
+		if err := b.config.checkSelf(*t.Self); err != nil {
 			return fmt.Errorf("set topology of backend %s: local node %q: %w", b.Name(), t.Self.Name, err)
 		}
 	}
@@ -172,18 +172,18 @@ func (b *backend) SetTopology(t overlay.Topology) error {
 		return nil
 	}
 
+	here := b.config.localFor(self)
 	sysctls := hostnet.WantedSysctls(self, true) // with IP forwarding
 	var alias string
 	if b.config.Device != nil {
-		link := b.config.Device(self)
-		if err := b.config.checkDevice(link); err != nil {
-			return fmt.Errorf("set topology of backend %s: %w", b.Name(), err)
+		if err := b.config.checkDevice(here.link); err != nil {
+			return fmt.Errorf("set topology of backend %s: local node %q: %w", b.Name(), self.Name, err)
 		}
 		sysctls = hostnet.WantedSysctls(self, true, b.config.Description.Device)
-		alias = b.alias(link)
+		alias = b.alias(here.link)
 	}
 
-	want := b.config.desiredState(self, t.Peers)
+	want := here.desiredState(t.Peers)
 	self.PodCIDRs = slices.Clone(self.PodCIDRs)
 	b.self = self
 	b.hops, b.unusable = want.hops, want.unusable
@@ -235,7 +235,7 @@ func (b *backend) problems() (all []overlay.Problem) {
 		}
 		reason := fmt.Sprintf("its gateway %v is not on a link of this node; "+
 			"put all nodes into one subnet, or use a backend with a tunnel", via)
-		all = append(all, problem(b.hops[cidr].node, "off-link", cidr, reason))
+		all = append(all, hostnet.PodCIDRProblem(b.hops[cidr].node, "off-link", cidr, reason))
 	}
 
 	slices.SortFunc(all, func(p, q overlay.Problem) int { return cmp.Compare(p.Message, q.Message) })

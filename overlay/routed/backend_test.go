@@ -142,6 +142,134 @@ func TestFaultsOfAHandBuiltTopologyAreProblems(t *testing.T) {
 	}
 }
 
+// The property test checks that these peers are left out.
+func TestAProblemNamesTheFieldTheValueAndTheFix(t *testing.T) {
+	addr, prefix := netip.MustParseAddr, netip.MustParsePrefix
+	for _, k := range []struct {
+		spoil         func(*overlay.Peer)
+		kind, message string
+	}{
+		{
+			func(p *overlay.Peer) { p.Underlay = netip.Addr{} },
+			overlay.NoAddress, `Underlay "invalid IP": not IPv4, which this node uses; set it as soon as`,
+		},
+		{
+			func(p *overlay.Peer) { p.Underlay = addr("::ffff:192.0.2.3") },
+			overlay.NoAddress, `Underlay "::ffff:192.0.2.3": an IPv4 address in IPv6 form; convert it with netip.Addr.Unmap`,
+		},
+		{
+			func(p *overlay.Peer) { p.Underlay = addr("192.0.2.1") },
+			overlay.DuplicateAddress, `Underlay "192.0.2.1": this node already uses it; give each node its own`,
+		},
+		{
+			func(p *overlay.Peer) { p.MAC = overlay.MAC{1, 0, 0, 0, 0, 3} },
+			overlay.BadMAC, `MAC address "01:00:00:00:00:03": not a unicast address; use that of the node's device`,
+		},
+		{
+			func(p *overlay.Peer) { p.PodCIDRs[0] = prefix("::ffff:172.31.0.3/128") },
+			overlay.BadPodCIDR, `pod CIDR "::ffff:172.31.0.3/128": an IPv4 address in IPv6 form; convert it`,
+		},
+		{
+			func(p *overlay.Peer) { p.PodCIDRs[0] = prefix("10.1.2.0/25") },
+			"no-next-hop", `pod CIDR "10.1.2.0/25": gateway 10.1.2.0: the peer with the MAC address`,
+		},
+	} {
+		b, err := newVXLAN(7)
+		require.NoError(t, err)
+		bad := topology(member(2), member(3))
+		k.spoil(&bad.Peers[1])
+		require.NoError(t, b.SetTopology(bad))
+
+		d, _ := overlay.Describe(b)
+		found := d.Problems()
+		require.Len(t, found, 1, k.message)
+		assert.Equal(t, k.kind, found[0].Kind)
+		assert.Contains(t, found[0].Message, `node "node3": `+k.message)
+	}
+}
+
+// A gateway is refused only where the kernel would refuse its route, or lose the packets.
+func TestUsableGateways(t *testing.T) {
+	const ipv4, ipv6 = 0, 1
+	for _, k := range []struct {
+		via                            string
+		family                         int
+		withoutDevice, plain, resolved bool // usable without a device, with one, and with a neighbor too
+	}{
+		{"192.0.2.2", ipv4, true, true, true},
+		{"2001:db8::2", ipv4, true, true, true},
+		{"169.254.1.1", ipv4, true, true, true},
+		{"192.0.2.1", ipv4, true, false, false},
+		{"fe80::2", ipv6, false, true, true},
+		{"::ffff:192.0.2.2", ipv4, false, false, true},
+		{"::ffff:192.0.2.2", ipv6, false, true, true},
+		{"192.0.2.2", ipv6, false, false, false},
+		{"2001:db8::1", ipv6, false, false, false},
+		{"fe80::2%eth0", ipv6, false, false, false},
+		{"0.0.0.0", ipv4, false, false, false},
+		{"127.0.0.1", ipv4, false, false, false},
+		{"224.0.0.1", ipv4, false, false, false},
+	} {
+		usable := func(c routed.Config, mac overlay.MAC) bool {
+			c.NextHop = func(overlay.Peer, netip.Prefix) (netip.Addr, overlay.MAC, error) {
+				return netip.MustParseAddr(k.via), mac, nil
+			}
+			b, err := routed.New(c)
+			require.NoError(t, err)
+
+			one := topology(member(2))
+			one.Peers[0].PodCIDRs = one.Peers[0].PodCIDRs[k.family:][:1]
+			require.NoError(t, b.SetTopology(one))
+			return len(problems(b)) == 0
+		}
+
+		c := withDevice(&netlink.Vxlan{})
+		assert.Equal(t, k.withoutDevice, usable(direct(), overlay.MAC{}), "%+v", k)
+		assert.Equal(t, k.plain, usable(c, overlay.MAC{}), "%+v", k)
+		assert.Equal(t, k.resolved, usable(c, overlay.MAC{2}), "%+v", k)
+	}
+}
+
+// withDevice returns the configuration of a tunnel whose gateways are the peers' tunnel addresses.
+func withDevice(link netlink.Link) routed.Config {
+	c := direct()
+	c.Overhead = 50
+	c.Description = overlay.Description{Device: "mynet0", DeviceKind: link.Type(), Packets: overlay.Packets{Port: 4790}}
+	c.Device = func(overlay.Peer) netlink.Link { return link }
+	c.NextHop = func(peer overlay.Peer, cidr netip.Prefix) (netip.Addr, overlay.MAC, error) {
+		return cidr.Addr(), peer.MAC, nil
+	}
+	return c
+}
+
+func TestOnlyAForwardingEntryNeedsTheUnderlayOfAPeer(t *testing.T) {
+	overIPv6 := &netlink.Vxlan{SrcAddr: netip.MustParseAddr("2001:db8::1").AsSlice()}
+	for _, k := range []struct {
+		link     netlink.Link
+		underlay netip.Addr
+		want     []string
+	}{
+		{link: &netlink.Geneve{}},
+		{link: overIPv6, underlay: netip.MustParseAddr("2001:db8::2")},
+		{link: overIPv6, underlay: netip.MustParseAddr("fe80::2%eth0")},
+		{link: overIPv6, underlay: netip.MustParseAddr("192.0.2.2"), want: []string{"no-address node2 192.0.2.2"}},
+	} {
+		b, err := routed.New(withDevice(k.link))
+		require.NoError(t, err)
+		byHand := topology(member(2))
+		byHand.Peers[0].Underlay = k.underlay
+
+		require.NoError(t, b.SetTopology(byHand))
+		assert.Equal(t, k.want, problems(b), k.underlay)
+	}
+}
+
+func TestAnyDeviceWithoutAMACIsRefused(t *testing.T) {
+	b, err := routed.New(withDevice(&netlink.Geneve{LinkAttrs: netlink.LinkAttrs{HardwareAddr: make([]byte, 6)}}))
+	require.NoError(t, err)
+	require.ErrorContains(t, b.SetTopology(topology()), "MAC address 00:00:00:00:00:00")
+}
+
 func TestPeersWithoutANextHopAreProblems(t *testing.T) {
 	c := direct()
 	usual := c.NextHop

@@ -27,8 +27,9 @@ func (b *backend) Contradicted(ctx context.Context, t overlay.Topology) (names [
 		return []string{t.Self.Name}, nil
 	}
 
+	here := b.config.localFor(*t.Self)
 	for i, p := range t.Peers {
-		if has.contradicts(b.config.desiredState(*t.Self, t.Peers[i:i+1])) {
+		if has.contradicts(here.desiredState(t.Peers[i : i+1])) {
 			names = append(names, p.Name)
 		}
 	}
@@ -76,7 +77,7 @@ func (b *backend) contradictsSelf(has kernelState, self overlay.Peer) bool {
 
 // contradicts reports whether writing a peer's entries would redirect packets. That includes taking over part of a
 // larger Pod CIDR.
-func (s kernelState) contradicts(want desired) bool {
+func (s kernelState) contradicts(want *desired) bool {
 	for cidr := range want.routes {
 		for bits := range cidr.Bits() {
 			if _, there := s.routes[netip.PrefixFrom(cidr.Addr(), bits).Masked()]; there {

@@ -28,7 +28,7 @@ type Config struct {
 	// device also learns that the MAC address is at the peer's Underlay.
 	//
 	// After an error, the Pod CIDR gets no route. The error, which should name the fix, becomes an [overlay.Problem] of
-	// the kind "no-next-hop". A gateway that is not on a link becomes one of the kind "off-link".
+	// the kind "no-next-hop", as does an unusable gateway. One that is not on a link has the kind "off-link".
 	NextHop func(peer overlay.Peer, cidr netip.Prefix) (netip.Addr, overlay.MAC, error)
 
 	// Device returns a new value for this node's tunnel device, such as a [netlink.Iptun]; nil: the backend has
@@ -100,10 +100,10 @@ func (c Config) checkDevice(link netlink.Link) error {
 			c.Description.DeviceKind, kind)
 	}
 
-	v, isVXLAN := link.(*netlink.Vxlan)
-	if isVXLAN && len(v.HardwareAddr) == len(overlay.MAC{}) && !hostnet.Unicast(overlay.MAC(v.HardwareAddr)) {
+	mac := link.Attrs().HardwareAddr
+	if len(mac) == len(overlay.MAC{}) && !hostnet.Unicast(overlay.MAC(mac)) {
 		return fmt.Errorf("function Device returned the MAC address %v, which is not a unicast address; "+
-			"if it is the local node's, set that Peer's MAC", v.HardwareAddr)
+			"if it is the local node's, set that Peer's MAC", mac)
 	}
 	return nil
 }

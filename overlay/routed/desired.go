@@ -1,7 +1,6 @@
 package routed
 
 import (
-	"errors"
 	"fmt"
 	"net/netip"
 	"slices"
@@ -10,8 +9,13 @@ import (
 	"github.com/cnikit/cnikit/overlay/internal/hostnet"
 )
 
+// noNextHop is the kind of problem for a Pod CIDR without a usable gateway.
+const noNextHop = "no-next-hop"
+
 // desired has the entries for some peers.
 type desired struct {
+	local
+
 	routes    map[netip.Prefix]route
 	neighbors map[hostnet.IP]hostnet.Neighbor
 	fdb       map[hostnet.FDBKey]hostnet.FDBEntry
@@ -20,105 +24,141 @@ type desired struct {
 }
 
 // desiredState returns the routes, neighbors and FDB entries for the peers' Pod CIDRs. An unusable peer or Pod CIDR
-// gets a problem instead.
-func (c Config) desiredState(self overlay.Peer, peers []overlay.Peer) desired {
-	d := desired{
+// gets a problem instead. Of two peers with the same value, the first one keeps it.
+func (l local) desiredState(peers []overlay.Peer) *desired {
+	d := &desired{
+		local:  l,
 		routes: make(map[netip.Prefix]route, len(peers)), hops: make(map[netip.Prefix]hop, len(peers)),
 		neighbors: map[hostnet.IP]hostnet.Neighbor{}, fdb: map[hostnet.FDBKey]hostnet.FDBEntry{},
 	}
 
 	for _, p := range peers {
-		if found, unusable := c.checkPeer(d, self, p); unusable {
-			d.unusable = append(d.unusable, found)
+		if found := d.checkPeer(p); found != nil {
+			d.unusable = append(d.unusable, *found)
 			continue
 		}
 
 		for _, cidr := range p.PodCIDRs {
-			src := hostnet.TunnelAddress(self, cidr.Addr())
-			if c.Device == nil {
-				src = netip.Addr{}
-			} else if !src.IsValid() {
-				continue // this node has no pods in this IP family
-			}
-
-			via, mac, err := c.NextHop(p, cidr)
-			wrongFamily := via.Is4() && cidr.Addr().Is6()
-			if err == nil && (!via.IsValid() || via.Zone() != "" || wrongFamily) {
-				err = fmt.Errorf("gateway %v: not usable; give the node an address in the family of its pods", via)
-			}
-			if err != nil {
-				d.unusable = append(d.unusable, problem(p.Name, "no-next-hop", cidr, err.Error()))
-				continue
-			}
-
-			d.routes[cidr] = route{via: via, src: src}
-			d.hops[cidr] = hop{route: d.routes[cidr], node: p.Name}
-			switch {
-			case mac != overlay.MAC{}:
-				d.neighbors[hostnet.IPOf(via)] = hostnet.Neighbor{MAC: mac}
-				d.fdb[hostnet.FDBKey{MAC: mac}] = hostnet.FDBEntry{Dst: hostnet.IPOf(p.Underlay)}
-			case p.MAC == overlay.MAC{} && c.Description.DeviceKind == "vxlan":
-				// The route stays, because a device that floods can resolve the gateway.
-				d.unusable = append(d.unusable, problem(p.Name, overlay.BadMAC, cidr,
-					"the node has no MAC address, so the tunnel gets no entries for it; set the Peer's MAC"))
+			if found := d.addPodCIDR(p, cidr); found != nil {
+				d.unusable = append(d.unusable, *found)
 			}
 		}
 	}
+
+	d.unusable = slices.Compact(d.unusable) // each Pod CIDR repeats a fault of its node's addresses
 	return d
 }
 
-const (
-	fixNoPrefix = "list the node's Pod CIDRs or, without pods, its tunnel IP as a /32 or /128"
-	fixHostBits = "use the network address of a Pod CIDR, or a tunnel IP as a /32 or /128"
-)
-
-func isNetwork(p netip.Prefix) bool { return p.IsValid() && p == p.Masked() }
-
-// checkSelf refuses a local node that has no tunnel address, or would get another one than its caller means.
-func checkSelf(self overlay.Peer) error {
-	if len(self.PodCIDRs) == 0 {
-		return errors.New("PodCIDRs: missing; " + fixNoPrefix)
+// checkPeer returns the fault that rules out all Pod CIDRs of a peer, or nil.
+func (d *desired) checkPeer(p overlay.Peer) *overlay.Problem {
+	if len(p.PodCIDRs) == 0 {
+		message := fmt.Sprintf("node %q: PodCIDRs: %v", p.Name, hostnet.NoPrefix())
+		return &overlay.Problem{Node: p.Name, Kind: overlay.NoPodCIDR, Message: message}
 	}
 
-	for _, cidr := range self.PodCIDRs {
-		if !isNetwork(cidr) {
-			return fmt.Errorf("pod CIDR %v: not a network address; %s", cidr, fixHostBits)
+	for _, cidr := range p.PodCIDRs {
+		if !hostnet.IsNetwork(cidr) {
+			return cidrProblem(p, overlay.BadPodCIDR, cidr, hostnet.CheckPrefix(cidr).String())
 		}
+		if _, taken := d.routes[cidr]; taken || slices.Contains(d.self.PodCIDRs, cidr) {
+			return cidrProblem(p, overlay.PodCIDROverlap, cidr, hostnet.Taken("another node").String())
+		}
+	}
+
+	// Even a device that floods drops the frames from its own MAC address.
+	if p.MAC == d.deviceMAC && hostnet.Unicast(p.MAC) {
+		return valueProblem(p, overlay.MACCollision, "MAC address", p.MAC.String(), hostnet.Taken("this node"))
 	}
 	return nil
 }
 
-// checkPeer finds the faults of a topology that was built by hand; [overlay.Plan] returns no such peer. Of two peers
-// with the same value, the first one keeps it.
-func (c Config) checkPeer(d desired, self, p overlay.Peer) (_ overlay.Problem, unusable bool) {
-	if len(p.PodCIDRs) == 0 {
-		message := fmt.Sprintf("node %q: PodCIDRs: missing; %s", p.Name, fixNoPrefix)
-		return overlay.Problem{Node: p.Name, Kind: overlay.NoPodCIDR, Message: message}, true
+// addPodCIDR adds the route to a Pod CIDR and the entries for its gateway, unless one of them is unusable.
+func (d *desired) addPodCIDR(p overlay.Peer, cidr netip.Prefix) *overlay.Problem {
+	if fault := hostnet.CheckPrefix(cidr); fault != nil {
+		return cidrProblem(p, overlay.BadPodCIDR, cidr, fault.String())
 	}
 
-	for _, cidr := range p.PodCIDRs {
-		if !isNetwork(cidr) {
-			return problem(p.Name, overlay.BadPodCIDR, cidr, "not a network address; "+fixHostBits), true
-		}
-		if _, taken := d.routes[cidr]; taken || slices.Contains(self.PodCIDRs, cidr) {
-			return problem(p.Name, overlay.PodCIDROverlap, cidr, "another node has it; give each node its own"), true
+	var src netip.Addr
+	if d.config.Device != nil {
+		src = hostnet.TunnelAddress(d.self, cidr.Addr())
+		if !src.IsValid() {
+			return nil // this node has no pods in this IP family
 		}
 	}
 
-	// A VXLAN device sends all frames for a MAC address to one node.
-	if c.Description.DeviceKind != "vxlan" || p.MAC == (overlay.MAC{}) {
-		return overlay.Problem{}, false
+	via, mac, err := d.config.NextHop(p, cidr)
+	if err != nil {
+		return cidrProblem(p, noNextHop, cidr, err.Error())
 	}
-	other, taken := d.fdb[hostnet.FDBKey{MAC: p.MAC}]
-	elsewhere := taken && other.Dst.Addr() != p.Underlay
-	if elsewhere || p.MAC == self.MAC {
-		message := fmt.Sprintf("node %q: MAC address %q: another node has it; give each node its own", p.Name, p.MAC)
-		return overlay.Problem{Node: p.Name, Kind: overlay.MACCollision, Value: p.MAC.String(), Message: message}, true
+
+	hasEntries := d.config.Device != nil && mac != overlay.MAC{}
+	if fault := d.checkGateway(cidr, via, hasEntries); fault != nil {
+		return cidrProblem(p, noNextHop, cidr, fmt.Sprintf("gateway %v: %v", via, fault))
 	}
-	return overlay.Problem{}, false
+	if hasEntries {
+		if found := d.addEntries(p, cidr, via, mac); found != nil {
+			return found
+		}
+	}
+
+	r := route{via: via, src: src}
+	d.routes[cidr] = r
+	d.hops[cidr] = hop{route: r, node: p.Name}
+
+	// The route stays, because a device that floods can resolve the gateway.
+	if d.isVXLAN() && !hasEntries && p.MAC == (overlay.MAC{}) {
+		return cidrProblem(p, overlay.BadMAC, cidr,
+			"the node has no MAC address, so the tunnel gets no entries for it; set the Peer's MAC")
+	}
+	return nil
 }
 
-func problem(node, kind string, cidr netip.Prefix, reason string) overlay.Problem {
-	message := fmt.Sprintf("node %q: pod CIDR %q: %s", node, cidr, reason)
-	return overlay.Problem{Node: node, Kind: kind, Value: cidr.String(), Message: message}
+// addEntries adds a gateway's neighbor and, on VXLAN, its forwarding entry. After a problem it adds neither.
+func (d *desired) addEntries(p overlay.Peer, cidr netip.Prefix, via netip.Addr, mac overlay.MAC) *overlay.Problem {
+	gateway := hostnet.IPOf(via)
+	if other, taken := d.neighbors[gateway]; taken && other.MAC != mac {
+		fault := hostnet.Taken("the peer with the MAC address " + other.MAC.String())
+		return cidrProblem(p, noNextHop, cidr, fmt.Sprintf("gateway %v: %v", via, fault))
+	}
+
+	if d.isVXLAN() {
+		if found := d.checkForwarding(p, mac); found != nil {
+			return found
+		}
+		d.fdb[hostnet.FDBKey{MAC: mac}] = hostnet.FDBEntry{Dst: hostnet.IPOf(p.Underlay)}
+	}
+
+	d.neighbors[gateway] = hostnet.Neighbor{MAC: mac}
+	return nil
+}
+
+// checkForwarding returns the reason why a VXLAN device can't send the frames for a MAC address to a peer, or nil.
+func (d *desired) checkForwarding(p overlay.Peer, mac overlay.MAC) *overlay.Problem {
+	at := p.Underlay.WithZone("") // the entry has no zone
+	if fault := hostnet.CheckEndpoint(at, d.sendsFrom); fault != nil {
+		kind := overlay.NoAddress
+		if at == d.sendsFrom {
+			kind = overlay.DuplicateAddress
+		}
+		return valueProblem(p, kind, "Underlay", p.Underlay.String(), fault)
+	}
+
+	if fault := hostnet.CheckPeerMAC(mac, d.ownMAC(), at, d.fdb); fault != nil {
+		kind := overlay.MACCollision
+		if !hostnet.Unicast(mac) {
+			kind = overlay.BadMAC
+		}
+		return valueProblem(p, kind, "MAC address", mac.String(), fault)
+	}
+	return nil
+}
+
+func cidrProblem(p overlay.Peer, kind string, cidr netip.Prefix, reason string) *overlay.Problem {
+	found := hostnet.PodCIDRProblem(p.Name, kind, cidr, reason)
+	return &found
+}
+
+func valueProblem(p overlay.Peer, kind, field, value string, fault *hostnet.Fault) *overlay.Problem {
+	message := fmt.Sprintf("node %q: %s %q: %v", p.Name, field, value, fault)
+	return &overlay.Problem{Node: p.Name, Kind: kind, Value: value, Message: message}
 }

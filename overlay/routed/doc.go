@@ -22,8 +22,14 @@
 //
 // You can build an [overlay.Topology] yourself, and pass it to the backend's SetTopology. List a node's tunnel IP among
 // its PodCIDRs as a /32 or /128: the local node's device then gets that address, and a peer gets a route to it.
-// SetTopology fails if the local node has no prefix, or one with host bits. A peer with such a fault, or with another
-// node's prefix or MAC address, is omitted, and the description's Problems name it.
+//
+// SetTopology fails, and changes nothing, if the local node has no prefix, or one with host bits or in IPv4-mapped
+// form. With a device, the node also needs its Underlay, and a MAC address if the device uses it.
+//
+// An unusable peer never fails SetTopology. The backend leaves it out, and the description's Problems name it. That
+// applies to a peer without a prefix, or with one that has host bits or belongs to another node. A prefix in
+// IPv4-mapped form or without a usable gateway is left out alone. A peer needs an Underlay and a MAC address only for a
+// forwarding entry, that is, if [Config].NextHop returns a MAC address for a VXLAN device.
 //
 // # Taking over a device
 //

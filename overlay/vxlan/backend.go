@@ -148,14 +148,17 @@ func (b *Backend) Describe() overlay.Description {
 
 // SetTopology sets the desired state of the targets; it returns at once and does no I/O.
 // A nil Self leaves the local node as it was, and still updates the peers. The targets change
-// nothing until a topology has had a Self. The error names invalid peers, which are omitted.
+// nothing until a topology has had a Self.
+//
+// In a topology that was built by hand, an unusable Self is refused with a [*FieldError], and nothing changes. An
+// unusable peer or Pod CIDR is left out and named in the error, and the rest takes effect.
 func (b *Backend) SetTopology(t overlay.Topology) error {
 	b.mu.Lock()
 	defer b.mu.Unlock()
 
 	b.whole = false
 	if t.Self != nil {
-		if err := checkSelf(*t.Self); err != nil {
+		if err := checkSelf(*t.Self, b.self, t.Peers); err != nil {
 			return fmt.Errorf("set topology: local node %q: %w", t.Self.Name, err)
 		}
 		self := *t.Self
@@ -166,12 +169,13 @@ func (b *Backend) SetTopology(t overlay.Topology) error {
 		return nil
 	}
 
-	want, err := desiredState(b.config, *b.self, t.Peers)
+	want := localState(b.config, *b.self, len(t.Peers))
+	peers, err := want.add(b.config, *b.self, t.Peers)
 	b.want = &want
 	b.whole = err == nil
-	b.tunnels.Replace(*b.self, t.Peers)
-	b.pods.Replace(*b.self, t.Peers)
-	b.kernel.paths.replace(*b.self, t.Peers)
+	b.tunnels.Replace(*b.self, peers)
+	b.pods.Replace(*b.self, peers)
+	b.kernel.paths.replace(*b.self, peers)
 
 	b.sysctlStore.Want(want.sysctls)
 	b.devices.Replace(want.devices)
@@ -203,7 +207,8 @@ func (b *Backend) ChangePeers(c overlay.Change) error {
 	for _, p := range c.Removed {
 		b.want.removePeer(p)
 	}
-	err := b.want.add(b.config, *b.self, c.Added)
+	added, err := b.want.add(b.config, *b.self, c.Added)
+	c.Added = added
 	b.tunnels.Change(c)
 	b.pods.Change(c)
 	b.kernel.paths.change(c)
@@ -228,22 +233,6 @@ func (b *Backend) ChangePeers(c overlay.Change) error {
 		return fmt.Errorf("change peers: %w", err)
 	}
 	return nil
-}
-
-func checkSelf(self overlay.Peer) error {
-	if !isPlainAddr(self.Underlay) {
-		return &FieldError{
-			Key: "underlay", Value: self.Underlay, Reason: "not a plain IPv4 or IPv6 address",
-			Fix: "give the node an address that has no zone and is not IPv4-mapped",
-		}
-	}
-	if !hostnet.Unicast(self.MAC) {
-		return &FieldError{
-			Key: "mac", Value: self.MAC, Reason: "not a unicast address",
-			Fix: "use that of the node's device, or derive one with overlay.TunnelMAC",
-		}
-	}
-	return checkTunnel(self.Tunnel)
 }
 
 // MTU returns the maximum MTU of pods, in bytes, see [Config].MTU and MinimumMTU. It returns 0

@@ -124,7 +124,7 @@ func (c Config) Validate() error {
 
 // FieldError reports an invalid setting.
 type FieldError struct {
-	Key    string // the field of [Config], in lower case
+	Key    string // the field of [Config] or of the local node, in lower case
 	Value  any
 	Reason string
 	Fix    string // what to do about it

@@ -1,6 +1,7 @@
 package vxlan
 
 import (
+	"cmp"
 	"errors"
 	"fmt"
 	"hash/fnv"
@@ -29,15 +30,22 @@ type desired struct {
 // desiredState computes the state for a topology. It is pure. It omits an invalid peer and names it
 // in the error.
 func desiredState(c Config, self overlay.Peer, peers []overlay.Peer) (desired, error) {
+	d := localState(c, self, len(peers))
+	_, err := d.add(c, self, peers)
+	return d, err
+}
+
+// localState returns the state without peers, with room for a number of them.
+func localState(c Config, self overlay.Peer, peers int) desired {
 	own := device{VNI: c.VNI, Port: c.Port, Local: self.Underlay, MAC: self.MAC, MTU: c.MTU}
-	cidrs := len(peers) * min(len(self.PodCIDRs), 2)
+	cidrs := peers * min(len(self.PodCIDRs), 2)
 	d := desired{
 		devices:   map[string]device{c.Device: own},
 		addresses: hostnet.WantedAddresses(self),
 		neighbors: make(map[ip]neighbor, cidrs),
-		fdb:       make(map[fdbKey]fdbEntry, len(peers)),
+		fdb:       make(map[fdbKey]fdbEntry, peers),
 		routes:    make(map[routeKey]route, cidrs),
-		users:     make(map[overlay.MAC]int, len(peers)),
+		users:     make(map[overlay.MAC]int, peers),
 		mtus:      map[int]int{},
 	}
 
@@ -49,63 +57,81 @@ func desiredState(c Config, self overlay.Peer, peers []overlay.Peer) (desired, e
 		names = append(names, id.Device())
 	}
 	d.sysctls = hostnet.WantedSysctls(self, !c.SkipForwarding, names...)
-
-	return d, d.add(c, self, peers)
+	return d
 }
 
-// add adds the state of peers.
-func (d *desired) add(c Config, self overlay.Peer, peers []overlay.Peer) error {
+// add adds the state of peers. It returns those that it hasn't left out as a whole.
+func (d *desired) add(c Config, self overlay.Peer, peers []overlay.Peer) (usable []overlay.Peer, _ error) {
 	var errs []error
+	usable = make([]overlay.Peer, 0, len(peers))
 	for _, p := range peers {
-		if err := d.addPeer(c, self, p); err != nil {
+		err := d.check(self, p)
+		if err == nil {
+			usable = append(usable, p)
+			err = d.addPeer(c, self, p)
+		}
+		if err != nil {
 			errs = append(errs, fmt.Errorf("peer %q: %w", p.Name, err))
 		}
 	}
-	return errors.Join(errs...)
+	return usable, errors.Join(errs...)
 }
 
-// addPeer adds the state of one peer.
+// addPeer adds the state of a peer that has passed check. An unusable Pod CIDR doesn't affect the others.
 func (d *desired) addPeer(c Config, self, p overlay.Peer) error {
-	if err := d.check(self, p); err != nil {
-		return err
-	}
-
 	if p.Tunnel.MTU != 0 {
 		d.mtus[p.Tunnel.MTU]++
 	}
 
 	var errs []error
 	for _, cidr := range p.PodCIDRs {
-		src := hostnet.TunnelAddress(self, cidr.Addr())
-		if !src.IsValid() {
-			continue // this node has no pods in this IP family
+		if err := d.addPodCIDR(c, self, p, cidr); err != nil {
+			errs = append(errs, fmt.Errorf("pod CIDR %v: %w", cidr, err))
 		}
-
-		key := keyFor(cidr)
-		r := route{Via: ipOf(cidr.Addr()), Src: ipOf(src), MTU: int32(p.Tunnel.MTU)}
-		if d.cidrTaken(key, r.Via) {
-			errs = append(errs, fmt.Errorf("pod CIDR %v: another node already uses it; give each node its own", cidr))
-			continue
-		}
-		if src.Is6() && r.MTU != 0 {
-			r.MTU = max(r.MTU, hostnet.MinIPv6MTU)
-		}
-
-		if via := hostnet.DirectGateway(self, p, src); via.IsValid() {
-			r.Via, r.Direct = ipOf(via), true
-		} else {
-			d.neighbors[r.Via] = neighbor{MAC: p.MAC}
-			d.fdb[fdbKey{MAC: p.MAC}] = fdbEntry{
-				Dst: ipOf(p.Underlay), Port: omitDefault(c.Port, p.Tunnel.Port), VNI: omitDefault(c.VNI, p.Tunnel.VNI),
-			}
-			d.users[p.MAC]++
-			if src.Is4() {
-				d.tunneled++
-			}
-		}
-		d.routes[key] = r
 	}
 	return errors.Join(errs...)
+}
+
+// addPodCIDR adds the route to a Pod CIDR, and the entries that it needs.
+func (d *desired) addPodCIDR(c Config, self, p overlay.Peer, cidr netip.Prefix) error {
+	if fault := hostnet.CheckPrefix(cidr); fault != nil {
+		return errors.New(fault.String())
+	}
+
+	src := hostnet.TunnelAddress(self, cidr.Addr())
+	if !src.IsValid() {
+		return nil // this node has no pods in this IP family
+	}
+
+	key := keyFor(cidr)
+	if d.cidrTaken(key, ipOf(cidr.Addr())) {
+		return errors.New(hostnet.Taken("another node").String())
+	}
+
+	direct := hostnet.DirectGateway(self, p, src).WithZone("") // the route names the link
+	via := cmp.Or(direct, cidr.Addr())
+	if fault := hostnet.CheckRemote(via, self.Underlay, self.Alternate); fault != nil {
+		return fmt.Errorf("gateway %v: %v", via, fault)
+	}
+
+	r := route{Via: ipOf(via), Src: ipOf(src), Direct: direct.IsValid(), MTU: int32(p.Tunnel.MTU)}
+	if src.Is6() && r.MTU != 0 {
+		r.MTU = max(r.MTU, hostnet.MinIPv6MTU)
+	}
+	d.routes[key] = r
+	if r.Direct {
+		return nil
+	}
+
+	d.neighbors[r.Via] = neighbor{MAC: p.MAC}
+	d.fdb[fdbKey{MAC: p.MAC}] = fdbEntry{
+		Dst: ipOf(p.Underlay), Port: omitDefault(c.Port, p.Tunnel.Port), VNI: omitDefault(c.VNI, p.Tunnel.VNI),
+	}
+	d.users[p.MAC]++
+	if src.Is4() {
+		d.tunneled++
+	}
+	return nil
 }
 
 // omitDefault returns 0 if a port or VNI equals the device's, as the kernel does in a forwarding entry.
@@ -136,49 +162,6 @@ func (d *desired) removePeer(p overlay.Peer) {
 }
 
 func keyFor(cidr netip.Prefix) routeKey { return newRouteKey(cidr, Metric(cidr), 0) }
-
-// isPlainAddr reports whether the kernel would return the address in the same form.
-func isPlainAddr(a netip.Addr) bool { return a.IsValid() && !a.Is4In6() && a.Zone() == "" }
-
-// checkTunnel refuses values that the kernel would truncate.
-func checkTunnel(t overlay.Parameters) error {
-	if min(t.Port, t.VNI, t.MTU) < 0 || max(t.Port, t.MTU) > 65535 || t.VNI >= 1<<24 {
-		return &FieldError{
-			Key: "tunnel", Value: t, Reason: "out of range", Fix: "use a port and an MTU up to 65535, and a VNI up to 16777215",
-		}
-	}
-	return nil
-}
-
-// check refuses a peer that would conflict with other peers in the kernel.
-// [overlay.Plan] never returns such a peer.
-func (d *desired) check(self, p overlay.Peer) error {
-	switch {
-	case !isPlainAddr(p.Underlay) || p.Underlay.Is4() != self.Underlay.Is4():
-		family := map[bool]string{true: "IPv4", false: "IPv6"}[self.Underlay.Is4()]
-		return fmt.Errorf("underlay address %v: not %s, which this node uses; give all nodes an address of one family",
-			p.Underlay, family)
-	case p.Underlay == self.Underlay:
-		return fmt.Errorf("underlay address %v: this node already uses it; give each node its own", p.Underlay)
-	case !hostnet.Unicast(p.MAC):
-		return fmt.Errorf("tunnel MAC address %v: not a unicast address; "+
-			"use that of the node's device, or derive one with overlay.TunnelMAC", p.MAC)
-	case p.MAC == self.MAC:
-		return fmt.Errorf("tunnel MAC address %v: this node already uses it; give each node its own", p.MAC)
-	}
-
-	if other, taken := d.fdb[fdbKey{MAC: p.MAC}]; taken && other.Dst.Addr() != p.Underlay {
-		return fmt.Errorf("tunnel MAC address %v: the peer at %v already uses it; give each node its own",
-			p.MAC, other.Dst)
-	}
-
-	for _, cidr := range p.PodCIDRs {
-		if !cidr.IsValid() || cidr != cidr.Masked() {
-			return fmt.Errorf("pod CIDR %v: not a network address; clear its host bits", cidr)
-		}
-	}
-	return checkTunnel(p.Tunnel)
-}
 
 // cidrTaken reports whether a Pod CIDR, or its tunnel address, already belongs to a peer or to this node.
 func (d *desired) cidrTaken(key routeKey, via ip) bool {

@@ -135,17 +135,57 @@ func TestSetTopologyRefusesABadSelf(t *testing.T) {
 		"underlay=fe80::1%eth0": func(p *overlay.Peer) { p.Underlay = netip.MustParseAddr("fe80::1%eth0") },
 		"tunnel=vni=-1":         func(p *overlay.Peer) { p.Tunnel.VNI = -1 },
 		"mac=00:00:00:00:00:00": func(p *overlay.Peer) { p.MAC = overlay.MAC{} },
+		"podCIDRs=[]: missing":  func(p *overlay.Peer) { p.PodCIDRs = nil },
+
+		"podCIDRs=::ffff:10.244.1.0/24: an IPv4": func(p *overlay.Peer) { p.PodCIDRs = cidrs("::ffff:10.244.1.0/24") },
 	} {
 		b, err := New(Config{})
 		require.NoError(t, err)
 		self := testPeer(1)
 		spoil(&self)
-		err = b.SetTopology(overlay.Topology{Self: &self})
+		err = b.SetTopology(overlay.Topology{Self: &self, Peers: []overlay.Peer{testPeer(2)}})
 		require.ErrorContains(t, err, `local node "node1": `+name)
 		for _, target := range []interface{ Synced() bool }{b.devices, b.routes, b.fdb, b.neighbors, b.addresses, b.sysctls} {
 			assert.False(t, target.Synced())
 		}
 	}
+}
+
+func TestALoneNodeMayLackPodCIDRsButNotLoseThem(t *testing.T) {
+	b, err := New(Config{})
+	require.NoError(t, err)
+	with, without := testPeer(1), testPeer(1)
+	without.PodCIDRs = nil
+
+	require.NoError(t, b.SetTopology(overlay.Topology{Self: &without}))
+	require.NoError(t, b.SetTopology(overlay.Topology{Self: &with}))
+	require.ErrorContains(t, b.SetTopology(overlay.Topology{Self: &without}), "podCIDRs=[]: missing")
+}
+
+func TestALocalPodCIDRMayBeTheAddressOfItsBridge(t *testing.T) {
+	b, err := New(Config{})
+	require.NoError(t, err)
+	self := testPeer(1)
+	self.PodCIDRs = cidrs("10.244.1.1/24")
+
+	require.NoError(t, b.SetTopology(overlay.Topology{Self: &self, Peers: []overlay.Peer{testPeer(2)}}))
+	assert.Contains(t, b.want.addresses, netip.MustParsePrefix("10.244.1.0/32"))
+}
+
+// The owner of a Pod CIDR decides the MTU of its route.
+func TestAnOmittedPeerOwnsNoPodCIDR(t *testing.T) {
+	b, err := New(Config{})
+	require.NoError(t, err)
+	self, good, bad := testPeer(1), testPeer(2), testPeer(9)
+	bad.MAC, bad.PodCIDRs = overlay.MAC{}, good.PodCIDRs
+	peers := []overlay.Peer{bad, good}
+
+	require.Error(t, b.SetTopology(overlay.Topology{Self: &self, Peers: peers}))
+	assert.Equal(t, good.Name, b.pods.Owner(good.PodCIDRs[0]))
+
+	require.NoError(t, b.SetTopology(overlay.Topology{Self: &self}))
+	require.Error(t, b.ChangePeers(overlay.Change{Added: peers}))
+	assert.Equal(t, good.Name, b.pods.Owner(good.PodCIDRs[0]))
 }
 
 func TestStateIsPrinted(t *testing.T) {

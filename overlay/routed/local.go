@@ -1,0 +1,94 @@
+package routed
+
+import (
+	"cmp"
+	"fmt"
+	"net/netip"
+
+	"github.com/vishvananda/netlink"
+
+	"github.com/cnikit/cnikit/internal/inet"
+	"github.com/cnikit/cnikit/overlay"
+	"github.com/cnikit/cnikit/overlay/internal/hostnet"
+)
+
+// local is the local node with its device. It decides which values of a peer are usable.
+type local struct {
+	config Config
+	self   overlay.Peer
+	link   netlink.Link // nil without a device
+
+	addresses []netip.Addr // of the node and its device
+	sendsFrom netip.Addr   // the tunnel's underlay address
+	deviceMAC overlay.MAC  // of a VXLAN device; zero if Config.Device doesn't set it
+}
+
+func (c Config) localFor(self overlay.Peer) local {
+	l := local{config: c, self: self, addresses: []netip.Addr{self.Underlay, self.Alternate}, sendsFrom: self.Underlay}
+	if c.Device == nil {
+		return l
+	}
+
+	l.link = c.Device(self)
+	for _, cidr := range self.PodCIDRs {
+		l.addresses = append(l.addresses, cidr.Addr())
+	}
+
+	if v, ok := l.link.(*netlink.Vxlan); ok {
+		if from := inet.Addr(v.SrcAddr); from.IsValid() && from.Is4() != self.Underlay.Is4() {
+			l.sendsFrom = from // the device decides the family of its forwarding entries
+		}
+		if len(v.HardwareAddr) == len(l.deviceMAC) {
+			l.deviceMAC = overlay.MAC(v.HardwareAddr)
+		}
+	}
+	return l
+}
+
+func (l *local) isVXLAN() bool { return l.config.Description.DeviceKind == "vxlan" }
+
+// ownMAC returns the MAC address of a VXLAN device. An adopted one may have the node's without Config.Device saying so.
+func (l *local) ownMAC() overlay.MAC { return cmp.Or(l.deviceMAC, l.self.MAC) }
+
+// checkSelf refuses a local node that has no tunnel address, would get another one than its caller means, or can't
+// have the device. [Config.checkDevice] checks the MAC address, because only the device shows whether that is used.
+func (c Config) checkSelf(self overlay.Peer) error {
+	if len(self.PodCIDRs) == 0 {
+		return fmt.Errorf("PodCIDRs: %v", hostnet.NoPrefix())
+	}
+
+	checkPrefix := hostnet.CheckPrefix
+	if c.Device != nil {
+		checkPrefix = hostnet.CheckOwnPrefix
+	}
+	for _, cidr := range self.PodCIDRs {
+		if fault := checkPrefix(cidr); fault != nil {
+			return fmt.Errorf("pod CIDR %v: %v", cidr, fault)
+		}
+	}
+
+	if fault := hostnet.CheckAddress(self.Underlay); fault != nil && c.Device != nil {
+		return fmt.Errorf("Underlay=%v: %v", self.Underlay, fault)
+	}
+	return nil
+}
+
+// checkGateway returns the reason why the kernel would refuse the route to a Pod CIDR, or lose its packets; or nil.
+// resolved means that the gateway gets a permanent neighbor.
+func (l *local) checkGateway(cidr netip.Prefix, via netip.Addr, resolved bool) *hostnet.Fault {
+	hasDevice := l.config.Device != nil
+	wrongFamily := via.Is4() && cidr.Addr().Is6()
+	mappedWorks := hasDevice && (resolved || cidr.Addr().Is6()) // as a neighbor, or as the IPv4 endpoint for sit
+
+	switch {
+	case !via.IsValid() || wrongFamily:
+		return &hostnet.Fault{Reason: "not usable", Fix: "give the node an address in the family of its pods"}
+	case !hasDevice && via.Is4():
+		return hostnet.CheckRemote(via) // the node's own address is allowed, and means that the pods are on its link
+	case via.Is4In6() && mappedWorks:
+		return nil
+	case !hasDevice && via.IsLinkLocalUnicast():
+		return &hostnet.Fault{Reason: "link-local, but the route names no link", Fix: "use a global address of the node"}
+	}
+	return hostnet.CheckRemote(via, l.addresses...)
+}
