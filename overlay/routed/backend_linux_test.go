@@ -115,6 +115,16 @@ func (h host) run(b overlay.Backend, peers ...overlay.Node) (engine *reconcile.E
 	return engine, stop
 }
 
+// startEngine runs only the engine of a backend, which has no topology yet.
+func (h host) startEngine(b overlay.Backend) *reconcile.Engine {
+	engine, err := reconcile.New(reconcile.Options{Targets: b.Targets(), Resync: -1, MaxDeleteShare: 1})
+	require.NoError(h, err)
+
+	h.Cleanup(func() { assert.NoError(h, b.(io.Closer).Close()) })
+	rig.Background(h.T, func(ctx context.Context) error { return h.ns.Do(func() error { return engine.Run(ctx) }) })
+	return engine
+}
+
 func (h host) converge(engine *reconcile.Engine) {
 	h.Helper()
 	ctx, cancel := context.WithTimeout(h.Context(), time.Minute)

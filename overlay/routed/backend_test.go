@@ -58,7 +58,7 @@ func TestNewNamesTheBadField(t *testing.T) {
 		`Description.Device=""`:     func(c *routed.Config) { c.Device = device },
 		`Description.DeviceKind=""`: func(c *routed.Config) { c.Device, c.Description.Device = device, "ipip0" },
 		"Description.Packets=":      func(c *routed.Config) { c.Device, c.Description.Packets.VNI = device, 7 },
-		"MTU=1279":                  func(c *routed.Config) { c.Device, c.MTU = device, 1279 },
+		"MTU=67":                    func(c *routed.Config) { c.Device, c.MTU = device, 67 },
 		"MTU=65516":                 func(c *routed.Config) { c.Device, c.Overhead, c.MTU = device, 20, 65516 },
 		"Overhead, MTU":             func(c *routed.Config) { c.MTU = 1400 },
 		"MTU and Adopt":             func(c *routed.Config) { c.Adopt = func(netlink.Link) bool { return true } },
@@ -268,6 +268,28 @@ func TestAnyDeviceWithoutAMACIsRefused(t *testing.T) {
 	b, err := routed.New(withDevice(&netlink.Geneve{LinkAttrs: netlink.LinkAttrs{HardwareAddr: make([]byte, 6)}}))
 	require.NoError(t, err)
 	require.ErrorContains(t, b.SetTopology(topology()), "MAC address 00:00:00:00:00:00")
+}
+
+func TestIPv6NeedsItsMinimumMTU(t *testing.T) {
+	c := withDevice(&netlink.Vxlan{})
+	c.NextHop = func(overlay.Peer, netip.Prefix) (netip.Addr, overlay.MAC, error) {
+		return netip.MustParseAddr("fe80::2"), overlay.MAC{2}, nil
+	}
+	onlyIPv4 := topology(member(2))
+	onlyIPv4.Self.PodCIDRs = onlyIPv4.Self.PodCIDRs[:1]
+
+	c.MTU = 1280
+	b, err := routed.New(c)
+	require.NoError(t, err)
+	require.NoError(t, b.SetTopology(topology(member(2))))
+	assert.Empty(t, problems(b))
+
+	c.MTU = 1279
+	b, err = routed.New(c)
+	require.NoError(t, err)
+	require.ErrorContains(t, b.SetTopology(topology()), "pod CIDR fd00:1::/64: IPv6 needs an MTU of 1280, but MTU=1279")
+	require.NoError(t, b.SetTopology(onlyIPv4))
+	assert.Equal(t, []string{"no-next-hop node2 10.1.2.0/24"}, problems(b), "an IPv6 gateway")
 }
 
 func TestPeersWithoutANextHopAreProblems(t *testing.T) {

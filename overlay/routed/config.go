@@ -15,6 +15,9 @@ import (
 	"github.com/cnikit/cnikit/overlay/internal/hostnet"
 )
 
+// minMTU is the smallest MTU of a link with IPv4 (RFC 791).
+const minMTU = 68
+
 // Config describes a backend. Its functions must not do I/O, and may be called from any goroutine.
 type Config struct {
 	// Name is the name of the backend, and marks its device: up to 63 letters, digits, "-", "_" and ".".
@@ -43,7 +46,8 @@ type Config struct {
 	// See the package comment for the link's addresses and entries.
 	Adopt func(netlink.Link) bool
 	// MTU is the MTU of the device and the largest MTU of pods, in bytes. By default it follows the link with the node's
-	// address, less the overhead. A value that is too large for that link is refused.
+	// address, less the overhead. A value that is too large for that link is refused. With one below 1280,
+	// SetTopology fails if the local node has an IPv6 prefix.
 	MTU int
 	// Overhead is the number of bytes that the tunnel adds to a packet over IPv4. Over IPv6, the backend adds 20.
 	Overhead int
@@ -77,9 +81,8 @@ func (c Config) validate() error {
 
 	refuse(c.Overhead <= 0, "Overhead", c.Overhead, "not positive; use the size of the tunnel's headers")
 	maxMTU := hostnet.InnerMTU(math.MaxUint16, c.Overhead)
-	refuse(c.MTU != 0 && (c.MTU < hostnet.MinIPv6MTU || c.MTU > maxMTU), "MTU", c.MTU,
-		fmt.Sprintf("not an MTU that IPv6 and the tunnel can use; use %d to %d, or 0 to follow the underlay",
-			hostnet.MinIPv6MTU, maxMTU))
+	refuse(c.MTU != 0 && (c.MTU < minMTU || c.MTU > maxMTU), "MTU", c.MTU,
+		fmt.Sprintf("not an MTU that the tunnel can use; use %d to %d, or 0 to follow the underlay", minMTU, maxMTU))
 
 	reason := names.Interface(d.Device)
 	refuse(reason != "", "Description.Device", d.Device, reason+"; name the tunnel device")
@@ -87,6 +90,17 @@ func (c Config) validate() error {
 	refuse(d.Packets.Port == 0 && d.Packets.Protocol == 0, "Description.Packets", d.Packets,
 		"does not describe a tunnel; set its UDP Port or its IP Protocol")
 	return errors.Join(errs...)
+}
+
+// checkIPv6 returns a fault if the configured MTU is so small that the kernel turns off IPv6 on the device.
+func (c Config) checkIPv6() *hostnet.Fault {
+	if c.MTU == 0 || c.MTU >= hostnet.MinIPv6MTU {
+		return nil
+	}
+	return &hostnet.Fault{
+		Reason: fmt.Sprintf("IPv6 needs an MTU of %d, but MTU=%d", hostnet.MinIPv6MTU, c.MTU),
+		Fix:    "raise Config.MTU, or use only IPv4 in the tunnel",
+	}
 }
 
 // checkDevice checks that the link is of the declared kind. It also accepts the IPv6 variants of tunnels, such as

@@ -3,7 +3,6 @@ package routed_test
 import (
 	"context"
 	"fmt"
-	"io"
 	"math/rand/v2"
 	"net/netip"
 	"slices"
@@ -11,12 +10,10 @@ import (
 	"testing"
 	"time"
 
-	"github.com/stretchr/testify/assert"
 	"github.com/stretchr/testify/require"
 	"github.com/vishvananda/netlink"
 
 	"github.com/cnikit/cnikit/cni/cnitest"
-	"github.com/cnikit/cnikit/internal/test/rig"
 	"github.com/cnikit/cnikit/internal/test/testenv"
 	"github.com/cnikit/cnikit/overlay"
 	"github.com/cnikit/cnikit/overlay/routed"
@@ -179,7 +176,7 @@ func (s subject) try(t *testing.T, random *rand.Rand) {
 	for _, n := range random.Perm(8)[:3+random.IntN(3)] {
 		r.members = append(r.members, member(n+2))
 	}
-	r.start()
+	r.engine = r.startEngine(r.backend)
 
 	good := r.topology()
 	require.NoError(t, r.backend.SetTopology(good))
@@ -197,16 +194,6 @@ func (s subject) try(t *testing.T, random *rand.Rand) {
 			r.spoilSelf(f, before)
 		}
 	}
-}
-
-func (r *trial) start() {
-	options := reconcile.Options{Targets: r.backend.Targets(), Resync: -1, MaxDeleteShare: 1}
-	engine, err := reconcile.New(options)
-	require.NoError(r, err)
-	r.engine = engine
-
-	r.Cleanup(func() { assert.NoError(r, r.backend.(io.Closer).Close()) })
-	rig.Background(r.T, func(ctx context.Context) error { return r.ns.Do(func() error { return engine.Run(ctx) }) })
 }
 
 // topology returns a new copy of the faultless topology.

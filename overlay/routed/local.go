@@ -62,7 +62,11 @@ func (c Config) checkSelf(self overlay.Peer) error {
 		checkPrefix = hostnet.CheckOwnPrefix
 	}
 	for _, cidr := range self.PodCIDRs {
-		if fault := checkPrefix(cidr); fault != nil {
+		fault := checkPrefix(cidr)
+		if fault == nil && cidr.Addr().Is6() {
+			fault = c.checkIPv6()
+		}
+		if fault != nil {
 			return fmt.Errorf("pod CIDR %v: %v", cidr, fault)
 		}
 	}
@@ -85,6 +89,8 @@ func (l *local) checkGateway(cidr netip.Prefix, via netip.Addr, resolved bool) *
 		return &hostnet.Fault{Reason: "not usable", Fix: "give the node an address in the family of its pods"}
 	case !hasDevice && via.Is4():
 		return hostnet.CheckRemote(via) // the node's own address is allowed, and means that the pods are on its link
+	case via.Is6() && l.config.checkIPv6() != nil:
+		return l.config.checkIPv6()
 	case via.Is4In6() && mappedWorks:
 		return nil
 	case !hasDevice && via.IsLinkLocalUnicast():

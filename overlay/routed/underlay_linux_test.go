@@ -35,6 +35,24 @@ func TestAConfiguredMTU(t *testing.T) {
 	h.converge(engine)
 }
 
+func TestWithoutIPv6TheMTUMayBeSmall(t *testing.T) {
+	h := newHost(t)
+	b := vxlanWith(t, func(c *routed.Config) { c.MTU = 1220 })
+	onlyIPv4 := topology(member(2))
+	onlyIPv4.Self.PodCIDRs = onlyIPv4.Self.PodCIDRs[:1]
+
+	engine := h.startEngine(b)
+	require.NoError(t, b.SetTopology(onlyIPv4))
+	h.converge(engine)
+	assert.Contains(t, h.ip("link show mynet0"), "mtu 1220")
+	assert.Contains(t, h.ip("route"), "10.1.2.0/24 via 10.1.2.0 dev mynet0")
+
+	d, _ := overlay.Describe(b)
+	assert.Equal(t, 1220, d.MTU())
+	assert.Empty(t, d.Findings())
+	assert.Empty(t, d.Problems())
+}
+
 func TestAnMTUThatIsTooLargeForTheUplinkIsAFinding(t *testing.T) {
 	h, b := newHost(t), vxlanWith(t, func(c *routed.Config) { c.MTU = 2000 })
 	h.ip("addr del 192.0.2.1/24 dev eth0")

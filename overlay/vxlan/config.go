@@ -33,7 +33,7 @@ type Config struct {
 	Port   int    // UDP port of the tunnel, also for peers that do not advertise one; default 4789
 	Device string // name of the device, which may exist already; default "cnikit." and the VNI
 
-	// MTU is the MTU of the device in bytes. By default it follows the paths to the
+	// MTU is the MTU of the device in bytes, at least 1280. By default it follows the paths to the
 	// peers: the least MTU of a route and of its links, less [Backend.Overhead]. A value that
 	// is too large for the link with the node's address is refused; a finding reports
 	// a value that is too large for a path.
