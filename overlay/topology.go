@@ -17,13 +17,15 @@ type Local struct {
 	NodeName string
 	// Underlay lists the host's IPs with their subnets, such as 192.0.2.7/24. It is optional. If set, it must contain
 	// the local node's IP, Pod CIDRs must not overlap the subnets, and a peer in one of the subnets is on link.
+	// With [Policy].DirectOnLink, list only the IPs of the link that has the node's IP, because direct routes leave by
+	// that link. The subnets of other links belong in HostRoutes.
 	Underlay []netip.Prefix
 	// HostRoutes are other destinations that the host must continue to reach by its own routes, such as its
 	// connected subnets. Pod CIDRs must not overlap them. The kernel uses the longest prefix, so a route that
 	// contains the local Pod CIDR, such as a route to 10.0.0.0/8, does not conflict, nor does a route inside it.
 	// Omit the routes of the overlay and the plugins.
 	HostRoutes []netip.Prefix
-	// OnLink has further subnets whose peers are on link. Unlike Underlay it only affects the path.
+	// OnLink has further subnets on the link with the node's IP. Unlike Underlay it only affects the path.
 	OnLink []netip.Prefix
 	// Addresses are the addresses of all links of the host. They are optional. Without them or Underlay, a [Tracker]
 	// cannot tell a source that has lost the local node's address from a node that has moved to the other family, and a

@@ -235,7 +235,7 @@ func (b *backend) problems() (all []overlay.Problem) {
 		}
 		reason := fmt.Sprintf("its gateway %v is not on a link of this node; "+
 			"put all nodes into one subnet, or use a backend with a tunnel", via)
-		all = append(all, hostnet.PodCIDRProblem(b.hops[cidr].node, "off-link", cidr, reason))
+		all = append(all, hostnet.PodCIDRProblem(b.hops[cidr].node, hostnet.OffLinkKind, cidr, reason))
 	}
 
 	slices.SortFunc(all, func(p, q overlay.Problem) int { return cmp.Compare(p.Message, q.Message) })

@@ -32,10 +32,11 @@ type Backend struct {
 	fdb       opaque.Table[fdbKey, fdbEntry]
 	routes    opaque.Table[routeKey, route]
 
-	mu    sync.Mutex
-	self  *overlay.Peer
-	want  *desired
-	whole bool // the last topology or change was accepted in full
+	mu      sync.Mutex
+	self    *overlay.Peer
+	want    *desired
+	offLink *offLinkRoutes // a pointer, so that Backend stays comparable
+	whole   bool           // the last topology or change was accepted in full
 }
 
 var (
@@ -51,7 +52,10 @@ func New(c Config) (*Backend, error) {
 	}
 
 	c = c.withDefaults()
-	b := &Backend{config: c, pods: &hostnet.PodIndex{}, want: &desired{}, tunnels: tunnels.NewSet(c.tunnel(), c.Linger)}
+	b := &Backend{
+		config: c, pods: &hostnet.PodIndex{}, tunnels: tunnels.NewSet(c.tunnel(), c.Linger),
+		want: &desired{}, offLink: &offLinkRoutes{},
+	}
 	b.kernel = newKernel(c, b.pods, b.tunnels)
 
 	b.devices = reconcile.NewTable("vxlan device", deviceStore(b.kernel), reconcile.TableOptions[string, device]{
@@ -131,6 +135,9 @@ func (b *Backend) Essential() []reconcile.Target { return []reconcile.Target{b.d
 // The backend leaves these causes alone and keeps its own state, which works again once they are gone. There are no
 // findings before the first topology. Routes and rules come from the engine's last observation, which a kernel event
 // triggers; a route that is older than the peer is found by the next resync. The rest is read from the kernel.
+//
+// Direct routes leave by the link with the node's address. Problems names each peer whose gateway lies only in another
+// link's subnet, with the kind "off-link". Its routes stay, because both links may be on one segment.
 func (b *Backend) Describe() overlay.Description {
 	return hostnet.WithDeprecatedFields(overlay.Description{
 		Packets: overlay.Packets{Port: b.config.Port, VNI: b.config.VNI},
@@ -140,7 +147,7 @@ func (b *Backend) Describe() overlay.Description {
 		Essential: b.Essential(),
 		Local:     []reconcile.Target{b.listeners, b.sysctls, b.addresses},
 
-		MTU: b.MTU, Obstacles: b.Obstacles, Findings: b.findings,
+		MTU: b.MTU, Obstacles: b.Obstacles, Findings: b.findings, Problems: b.problems,
 
 		Advertise: func() (overlay.Parameters, map[string]string) { return b.Tunnel(), nil },
 	})
@@ -176,6 +183,7 @@ func (b *Backend) SetTopology(t overlay.Topology) error {
 	b.tunnels.Replace(*b.self, peers)
 	b.pods.Replace(*b.self, peers)
 	b.kernel.paths.replace(*b.self, peers)
+	b.checkAllLinks()
 
 	b.sysctlStore.Want(want.sysctls)
 	b.devices.Replace(want.devices)
@@ -222,6 +230,10 @@ func (b *Backend) ChangePeers(c overlay.Change) error {
 			addresses = append(addresses, ipOf(cidr.Addr()))
 			routes = append(routes, keyFor(cidr))
 		}
+	}
+
+	for _, key := range routes {
+		b.checkLink(key)
 	}
 
 	batch.Amend(b.fdb, b.want.fdb, macs)

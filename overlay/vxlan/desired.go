@@ -25,6 +25,7 @@ type desired struct {
 	mtus  map[int]int         // number of peers that advertise an MTU
 
 	tunneled int // number of IPv4 routes through the tunnel
+	direct   int // number of direct routes
 }
 
 // desiredState computes the state for a topology. It is pure. It omits an invalid peer and names it
@@ -120,6 +121,7 @@ func (d *desired) addPodCIDR(c Config, self, p overlay.Peer, cidr netip.Prefix) 
 	}
 	d.routes[key] = r
 	if r.Direct {
+		d.direct++
 		return nil
 	}
 
@@ -147,7 +149,10 @@ func (d *desired) removePeer(p overlay.Peer) {
 	hostnet.Decrement(d.mtus, p.Tunnel.MTU)
 
 	for _, cidr := range p.PodCIDRs {
-		if r, ok := d.routes[keyFor(cidr)]; ok && !r.Direct {
+		r, ok := d.routes[keyFor(cidr)]
+		if r.Direct {
+			d.direct--
+		} else if ok {
 			delete(d.neighbors, r.Via)
 			if cidr.Addr().Is4() {
 				d.tunneled--

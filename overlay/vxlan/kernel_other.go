@@ -31,6 +31,7 @@ func (k *kernel) findings() reconcile.Findings            { return nil }
 func (k *kernel) learnedMTUFindings() reconcile.Findings  { return nil }
 func (k *kernel) sysctlConn() (hostnet.SysctlConn, error) { return nil, errUnsupported }
 func (k *kernel) entries() hostnet.Entries                { return hostnet.Entries{} }
+func (k *kernel) subnets() (subnets, error)               { return subnets{}, errUnsupported }
 func (k *kernel) isForeign(string) bool                   { return false }
 func (k *kernel) close() error                            { return nil }
 

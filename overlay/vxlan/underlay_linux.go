@@ -10,7 +10,10 @@ import (
 	"slices"
 	"time"
 
+	"github.com/vishvananda/netlink"
+
 	"github.com/cnikit/cnikit/internal/codes"
+	"github.com/cnikit/cnikit/internal/inet"
 	"github.com/cnikit/cnikit/overlay/internal/hostnet"
 	"github.com/cnikit/cnikit/reconcile"
 )
@@ -49,6 +52,39 @@ func (k *kernel) underlayIfAny(conn netConn) (hostnet.Uplink, error) {
 		return u, nil
 	}
 	return u, err
+}
+
+// subnets returns the subnets of all links except the tunnel. It returns none while the node's address is missing, or
+// on a link that can't have direct routes, because the targets report that.
+func (k *kernel) subnets() (subnets, error) {
+	conn, err := k.connect()
+	if err != nil {
+		return subnets{}, err
+	}
+	addrs, err := conn.SharedAddrs(netlink.FAMILY_ALL)
+	if err != nil {
+		return subnets{}, err
+	}
+
+	on, own := k.cachedLinks(), k.pods.Self().Underlay
+	i := slices.IndexFunc(addrs, func(a netlink.Addr) bool { return a.LinkIndex != on.tunnel && inet.Addr(a.IP) == own })
+	if i < 0 || on.offLink {
+		return subnets{}, nil
+	}
+
+	var found subnets
+	for _, a := range addrs {
+		subnet := inet.Prefix(cmp.Or(a.Peer, a.IPNet)).Masked()
+		noSubnet := a.Peer == nil && subnet.IsSingleIP() // the ptp plugin adds such an address with each pod
+		switch {
+		case a.LinkIndex == on.tunnel || noSubnet || subnet.Addr().IsLinkLocalUnicast():
+		case a.LinkIndex == addrs[i].LinkIndex:
+			found.underlay = append(found.underlay, subnet)
+		default:
+			found.others = append(found.others, subnet)
+		}
+	}
+	return found, nil
 }
 
 // refreshPaths updates the cached underlay routes and path MTUs to the peers, whenever the engine reads the kernel.

@@ -118,6 +118,9 @@ func CheckPeerMAC(mac, own overlay.MAC, at netip.Addr, fdb map[FDBKey]FDBEntry) 
 	return nil
 }
 
+// OffLinkKind is the kind of problem for a gateway that is not on the link by which its route must leave.
+const OffLinkKind = "off-link"
+
 // PodCIDRProblem returns a backend's problem with one Pod CIDR of a peer. reason includes the fix.
 func PodCIDRProblem(node, kind string, cidr netip.Prefix, reason string) overlay.Problem {
 	message := fmt.Sprintf("node %q: pod CIDR %q: %s", node, cidr, reason)
