@@ -8,6 +8,7 @@ import (
 	"io"
 	"net/netip"
 	"os"
+	"regexp"
 	"slices"
 	"strings"
 	"testing"
@@ -38,7 +39,8 @@ func macOfProject(n *node) overlay.MAC { return overlay.MAC{0x0a, 0x77, 0, 0, 0,
 
 func (n *node) number() byte { return n.peer.Underlay.As4()[3] }
 
-// startOld does what the old release does at each start: it creates what is missing, and replaces its entries.
+// startOld does what the old release does at each start: it creates what is missing, and replaces its entries and
+// any address with another mask.
 func (p project) startOld(n *node, nodes []*node) {
 	n.T.Helper()
 	n.Forward()
@@ -48,7 +50,11 @@ func (p project) startOld(n *node, nodes []*node) {
 
 	commands := []string{"link set " + p.device + " up"}
 	add := func(format string, args ...any) { commands = append(commands, fmt.Sprintf(format, args...)) }
+	present := n.IP("address show dev " + p.device)
 	for _, a := range p.addresses(n) {
+		if unmasked := netip.PrefixFrom(a.Addr(), a.Addr().BitLen()); strings.Contains(present, " "+unmasked.String()) {
+			n.IP(fmt.Sprintf("address del %v dev %s", unmasked, p.device)) // the last IPv4 address takes the routes along
+		}
 		add("address replace %v dev %s", a, p.device)
 	}
 
@@ -304,17 +310,33 @@ func TestPortToRouted(t *testing.T) {
 	n.Reach(outside...)
 	allReach(f.nodes...)
 
-	// That device lacks the tunnel's IPv6 subnet, which the old release doesn't restore.
+	// That device's tunnel IPs have no masks, so the rollback restores them first.
 	lossless := []func(){echoAt(n, n.Host, p.exit.Host, outside), echo(n, f.nodes[0])}
 	releases[1].stop()
+	n.Sysctl("net/ipv6/conf/"+exitDevice+"/accept_dad", "1") // as on a real node
+	n.Run(restoreMasks(t))
+	assert.NotContains(t, n.IP("address show dev "+exitDevice+" scope global"), "tentative")
+
 	p.startOld(n, f.nodes)
-	n.IP("route replace fd00:77::/64 dev " + exitDevice)
 	flushRoutes(n)
 	p.startOld(n, f.nodes)
 	n.Reach(outside...)
+	allReach(f.nodes...)
 	for _, check := range lossless {
 		check()
 	}
+	assert.Contains(t, n.IP("route show dev "+exitDevice), "172.31.0.0/16")
+	assert.Contains(t, n.Run("ip -6 route show dev "+exitDevice), "fd00:77::/64")
+}
+
+// restoreMasks returns the first commands of the guide's rollback, which are those for node2.
+func restoreMasks(t *testing.T) string {
+	guide, err := os.ReadFile("../../docs/sdk/port-a-network.md")
+	require.NoError(t, err)
+
+	block := regexp.MustCompile("(?s)## Roll back.*?```sh\n(.*?)```").FindSubmatch(guide)
+	require.NotNil(t, block)
+	return strings.Join(regexp.MustCompile("ip .*").FindAllString(string(block[1]), -1), "; ")
 }
 
 func tunnelIPsOf(n *node) []netip.Prefix {
