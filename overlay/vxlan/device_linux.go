@@ -126,8 +126,8 @@ func foreignSettings(v *netlink.Vxlan) string {
 		name string
 	}{
 		{v.Group != nil, "group"}, {v.FlowBased, "external"}, {v.GBP, "gbp"}, {v.Proxy, "proxy"}, {v.RSC, "rsc"},
-		{v.L2miss, "l2miss"}, {v.L3miss, "l3miss"}, {v.TTL != 0, "ttl"}, {v.TOS != 0, "tos"}, {v.Limit != 0, "limit"},
-		{v.MasterIndex != 0, "master"},
+		{v.L2miss, "l2miss"}, {v.L3miss, "l3miss"}, {v.TTL != 0, "ttl"}, {v.TOS != 0, "tos"},
+		{v.Limit != 0, "maxaddress"}, {v.MasterIndex != 0, "master"},
 	} {
 		if setting.on {
 			odd = append(odd, setting.name)

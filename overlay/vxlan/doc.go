@@ -3,18 +3,22 @@
 // one neighbor and (per peer) one forwarding entry. All entries are permanent; the device
 // does not learn.
 //
-// Start with [New]. A [Backend] does not run by itself: it provides targets for a
-// [reconcile.Engine], which repairs every difference in place, and [Backend.Watch]
-// triggers the engine after each kernel event that may be drift.
+// Create a backend with [New], and let [overlay.Run] feed it from a source of nodes:
 //
 //	backend, err := vxlan.New(vxlan.Config{})
-//	engine, err := reconcile.New(reconcile.Options{Targets: backend.Targets()})
-//	tracker := overlay.NewTracker(backend, overlay.TrackerOptions{…})
-//	// run source.Run(ctx, tracker), backend.Watch(ctx, engine.Trigger), engine.Run(ctx)
+//	if err != nil {
+//		return err
+//	}
+//	tracker := overlay.TrackerOptions{Local: overlay.Local{NodeName: "node-a"}}
+//	return overlay.Run(ctx, source, backend, overlay.RunOptions{Tracker: tracker})
 //
-// [overlay.Run] does that wiring for you. Wrap the backend with [github.com/cnikit/cnikit/overlay/filter] to add
-// masquerading and protect the tunnel. The [design] has an overview and the limits. To replace your own VXLAN code,
-// see the example of a controller, and [Port an existing network].
+// A program with its own loop, such as a controller, uses [overlay.NewAgent] instead. Both give the backend's targets
+// to a [reconcile.Engine], which repairs every difference in place, and run [Backend.Watch], which triggers the engine
+// after each kernel event that may be drift.
+//
+// Wrap the backend with [github.com/cnikit/cnikit/overlay/filter] to add masquerading and protect the tunnel. The
+// [design] has an overview and the limits. To replace your own VXLAN code, see the example of a controller, and
+// [Port an existing network].
 //
 // # State in the kernel
 //
@@ -98,9 +102,10 @@
 // A VXLAN device without an alias becomes the backend's if it has the configured name and
 // the node's MAC address. If that address is [overlay.TunnelMAC] of the node's UID, the
 // backend made the device, and may recreate it. Any other is taken only if it can be kept:
-// it must have the configured VNI and port, the node's underlay family, and none of the
-// settings group, external, gbp, proxy, rsc, l2miss, l3miss, ttl, tos, limit, master and,
-// over IPv6, udp6zerocsumrx. Otherwise the device's target fails, and names the setting.
+// it must have the configured VNI and port, and the node's underlay family. It must not have
+// any of these options of "ip link": group, external, gbp, proxy, rsc, l2miss, l3miss, ttl,
+// tos, maxaddress, master and, over IPv6, udp6zerocsumrx. Otherwise the device's target
+// fails, and names the option.
 //
 // The backend changes the local address, the underlay link, learning and the MTU in place.
 // Settings that it doesn't know, such as df, last until the device is next created. On a

@@ -85,12 +85,20 @@ func (k *kernel) nameTaken(l netlink.Link) error {
 	default:
 		o.Reason = "cannot take over the vxlan link with this name, because it has " +
 			strings.Join(k.takeoverConflicts(v), ", ")
-		o.Fix = "use package overlay/routed, which can keep that, or remove the link"
-		if v.Name == k.config.Device && tunnelOf(v) != k.config.tunnel() && !v.FlowBased {
-			o.Fix = fmt.Sprintf("configure VNI %d and port %d, or remove the link", v.VxlanId, v.Port)
-		}
+		o.Fix = k.takeoverFix(v) + ", or remove the link"
 	}
 	return obstacleError(o)
+}
+
+// takeoverFix says how to keep a device that has takeover conflicts.
+func (k *kernel) takeoverFix(v *netlink.Vxlan) string {
+	switch {
+	case v.MasterIndex != 0:
+		return "for a device in a bridge or a VRF, write your own tables with package reconcile"
+	case v.Name == k.config.Device && tunnelOf(v) != k.config.tunnel() && !v.FlowBased:
+		return fmt.Sprintf("configure VNI %d and port %d", v.VxlanId, v.Port)
+	}
+	return "use package overlay/routed, which can keep that"
 }
 
 // vniTaken returns the error for a foreign device with our VNI and port.

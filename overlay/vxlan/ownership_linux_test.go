@@ -119,6 +119,18 @@ func TestARefusalSaysHowToTakeTheDeviceOver(t *testing.T) {
 	}
 }
 
+func TestADeviceInABridgeNeedsTablesOfItsOwn(t *testing.T) {
+	f := newFabric(t, 1, ownMAC)
+	n := f.nodes[0]
+	n.addUnmarked("id 5000 dstport 4789 local 192.0.2.1 dev eth0 gbp")
+	n.IP("link add other type bridge", "link set cnikit.5000 master other")
+
+	n.start(vxlan.Config{})
+	f.setNodes(n)
+	refusal, _ := n.refusal()
+	assert.Contains(t, refusal.Fix, "package reconcile")
+}
+
 // flannel has one device for each IP family, with the same VNI and port.
 func TestTwoBackendsTakeOverADeviceEach(t *testing.T) {
 	f := newFabric(t, 2, ownMAC, dualStack)
