@@ -264,6 +264,17 @@ func TestOnlyAForwardingEntryNeedsTheUnderlayOfAPeer(t *testing.T) {
 	}
 }
 
+// Such a device runs over IPv4 if the backend creates it, but an adopted one may not.
+func TestADeviceWithoutASourceMayHaveEitherFamily(t *testing.T) {
+	b, err := routed.New(withDevice(&netlink.Vxlan{}))
+	require.NoError(t, err)
+	byHand := topology(member(2), member(3))
+	byHand.Self.Underlay, byHand.Peers[0].Underlay = byHand.Self.Alternate, byHand.Peers[0].Alternate
+
+	require.NoError(t, b.SetTopology(byHand))
+	assert.Empty(t, problems(b))
+}
+
 func TestAnyDeviceWithoutAMACIsRefused(t *testing.T) {
 	b, err := routed.New(withDevice(&netlink.Geneve{LinkAttrs: netlink.LinkAttrs{HardwareAddr: make([]byte, 6)}}))
 	require.NoError(t, err)

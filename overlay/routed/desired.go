@@ -135,9 +135,9 @@ func (d *desired) addEntries(p overlay.Peer, cidr netip.Prefix, via netip.Addr, 
 // checkForwarding returns the reason why a VXLAN device can't send the frames for a MAC address to a peer, or nil.
 func (d *desired) checkForwarding(p overlay.Peer, mac overlay.MAC) *overlay.Problem {
 	at := p.Underlay.WithZone("") // the entry has no zone
-	if fault := hostnet.CheckEndpoint(at, d.sendsFrom); fault != nil {
+	if fault := hostnet.CheckEndpoint(at, d.sendsIPv4(at), d.addresses...); fault != nil {
 		kind := overlay.NoAddress
-		if at == d.sendsFrom {
+		if at.IsValid() && slices.Contains(d.addresses, at) {
 			kind = overlay.DuplicateAddress
 		}
 		return valueProblem(p, kind, "Underlay", p.Underlay.String(), fault)

@@ -282,3 +282,19 @@ func (r *trial) namedPeers(t overlay.Topology) (names []string) {
 	}
 	return slices.Compact(names)
 }
+
+// NextHop may return a tunnel IP that was converted from a net.IP.
+func TestAMappedGatewayWorksWithItsNeighbor(t *testing.T) {
+	b := vxlanWith(t, func(c *routed.Config) {
+		c.NextHop = func(peer overlay.Peer, _ netip.Prefix) (netip.Addr, overlay.MAC, error) {
+			return mapped(peer.PodCIDRs[0].Addr()), peer.MAC, nil
+		}
+	})
+	r := trial{host: newHost(t)}
+	r.engine = r.startEngine(b)
+
+	require.NoError(t, b.SetTopology(topology(member(2))))
+	r.state("the start")
+	require.Empty(t, problems(b))
+	require.Contains(t, r.ip("route"), "10.1.2.0/24 via inet6 ::ffff:10.1.2.0 dev mynet0")
+}

@@ -19,12 +19,14 @@ type local struct {
 	link   netlink.Link // nil without a device
 
 	addresses []netip.Addr // of the node and its device
-	sendsFrom netip.Addr   // the tunnel's underlay address
-	deviceMAC overlay.MAC  // of a VXLAN device; zero if Config.Device doesn't set it
+
+	// These are settings of a VXLAN device, or zero if Config.Device omits them.
+	source, group netip.Addr
+	deviceMAC     overlay.MAC
 }
 
 func (c Config) localFor(self overlay.Peer) local {
-	l := local{config: c, self: self, addresses: []netip.Addr{self.Underlay, self.Alternate}, sendsFrom: self.Underlay}
+	l := local{config: c, self: self, addresses: []netip.Addr{self.Underlay, self.Alternate}}
 	if c.Device == nil {
 		return l
 	}
@@ -35,9 +37,7 @@ func (c Config) localFor(self overlay.Peer) local {
 	}
 
 	if v, ok := l.link.(*netlink.Vxlan); ok {
-		if from := inet.Addr(v.SrcAddr); from.IsValid() && from.Is4() != self.Underlay.Is4() {
-			l.sendsFrom = from // the device decides the family of its forwarding entries
-		}
+		l.source, l.group = inet.Addr(v.SrcAddr), inet.Addr(v.Group)
 		if len(v.HardwareAddr) == len(l.deviceMAC) {
 			l.deviceMAC = overlay.MAC(v.HardwareAddr)
 		}
@@ -46,6 +46,15 @@ func (c Config) localFor(self overlay.Peer) local {
 }
 
 func (l *local) isVXLAN() bool { return l.config.Description.DeviceKind == "vxlan" }
+
+// sendsIPv4 reports whether a VXLAN device's forwarding entries are for IPv4, given the address of a peer. The device's
+// own addresses decide that. Without any, a new device uses IPv4, and an adopted one may use the node's family.
+func (l *local) sendsIPv4(peer netip.Addr) bool {
+	if a := cmp.Or(l.source, l.group); a.IsValid() {
+		return a.Is4()
+	}
+	return l.self.Underlay.Is4() || peer.Is4()
+}
 
 // ownMAC returns the MAC address of a VXLAN device. An adopted one may have the node's without Config.Device saying so.
 func (l *local) ownMAC() overlay.MAC { return cmp.Or(l.deviceMAC, l.self.MAC) }

@@ -70,7 +70,7 @@ func checkTunnel(t overlay.Parameters) error {
 // check returns the fault that rules out all Pod CIDRs of a peer. Of two peers with the same value, the first one keeps
 // it.
 func (d *desired) check(self, p overlay.Peer) error {
-	if fault := hostnet.CheckEndpoint(p.Underlay, self.Underlay); fault != nil {
+	if fault := hostnet.CheckEndpoint(p.Underlay, self.Underlay.Is4(), self.Underlay); fault != nil {
 		return fmt.Errorf("underlay address %v: %v", p.Underlay, fault)
 	}
 	if fault := hostnet.CheckPeerMAC(p.MAC, self.MAC, p.Underlay, d.fdb); fault != nil && needsTunnel(self, p) {

@@ -78,14 +78,15 @@ func CheckRemote(a netip.Addr, own ...netip.Addr) *Fault {
 	return CheckAddress(a)
 }
 
-// CheckEndpoint checks a peer's underlay address for a tunnel that sends from the address own.
-func CheckEndpoint(a, own netip.Addr) *Fault {
-	if a.Is4In6() || a.BitLen() == own.BitLen() {
-		return CheckRemote(a, own)
+// CheckEndpoint is [CheckRemote] for a peer's underlay address, which must also be in the family of the tunnel.
+func CheckEndpoint(a netip.Addr, overIPv4 bool, own ...netip.Addr) *Fault {
+	inFamily := a.IsValid() && a.Is4() == overIPv4
+	if inFamily || a.Is4In6() {
+		return CheckRemote(a, own...)
 	}
 
 	reason := "not IPv6, which this node uses"
-	if own.Is4() {
+	if overIPv4 {
 		reason = "not IPv4, which this node uses"
 	}
 	if !a.IsValid() {
