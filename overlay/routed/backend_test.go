@@ -275,6 +275,18 @@ func TestADeviceWithoutASourceMayHaveEitherFamily(t *testing.T) {
 	assert.Empty(t, problems(b))
 }
 
+func TestADeviceThatFloodsCannotReachAPeerWithItsMAC(t *testing.T) {
+	byHand := topology(member(2))
+	byHand.Peers[0].MAC = byHand.Self.MAC
+	c := withDevice(&netlink.Vxlan{LinkAttrs: netlink.LinkAttrs{HardwareAddr: byHand.Self.MAC.HardwareAddr()}})
+	c.NextHop = direct().NextHop // no MAC address, and thus no entries
+	b, err := routed.New(c)
+	require.NoError(t, err)
+
+	require.NoError(t, b.SetTopology(byHand))
+	assert.Equal(t, []string{"mac-collision node2 " + byHand.Self.MAC.String()}, problems(b))
+}
+
 func TestAnyDeviceWithoutAMACIsRefused(t *testing.T) {
 	b, err := routed.New(withDevice(&netlink.Geneve{LinkAttrs: netlink.LinkAttrs{HardwareAddr: make([]byte, 6)}}))
 	require.NoError(t, err)

@@ -88,6 +88,15 @@ func TestProblemsFollowSingleChanges(t *testing.T) {
 	assert.Empty(t, n.problems())
 }
 
+func TestThePathToAnOmittedPeerDoesNotLimitTheMTU(t *testing.T) {
+	n, far := withSecondNIC(t)
+	n.IP("link set eth1 mtu 1400")
+	far.Path, far.MAC = overlay.Tunnel, overlay.MAC{}
+
+	require.Error(t, n.backend.SetTopology(overlay.Topology{Self: &n.peer, Peers: []overlay.Peer{far}}))
+	assert.Equal(t, 1450, n.backend.MTU())
+}
+
 // Every link has the link-local subnet, and the mask of an adopted tunnel IP says nothing about the underlay.
 func TestSomeSubnetsAreNoProblem(t *testing.T) {
 	n, far := withSecondNIC(t)
