@@ -26,10 +26,11 @@ type desired struct {
 // desiredState returns the routes, neighbors and FDB entries for the peers' Pod CIDRs. An unusable peer or Pod CIDR
 // gets a problem instead. Of two peers with the same value, the first one keeps it.
 func (l local) desiredState(peers []overlay.Peer) *desired {
-	d := &desired{
-		local:  l,
-		routes: make(map[netip.Prefix]route, len(peers)), hops: make(map[netip.Prefix]hop, len(peers)),
-		neighbors: map[hostnet.IP]hostnet.Neighbor{}, fdb: map[hostnet.FDBKey]hostnet.FDBEntry{},
+	cidrs := len(peers) * min(len(l.self.PodCIDRs), 2)
+	d := &desired{local: l, routes: make(map[netip.Prefix]route, cidrs), hops: make(map[netip.Prefix]hop, cidrs)}
+	if l.config.Device != nil {
+		d.neighbors = make(map[hostnet.IP]hostnet.Neighbor, cidrs)
+		d.fdb = make(map[hostnet.FDBKey]hostnet.FDBEntry, len(peers))
 	}
 
 	for _, p := range peers {

@@ -64,18 +64,34 @@ func localState(c Config, self overlay.Peer, peers int) desired {
 // add adds the state of peers. It returns those that it hasn't left out as a whole.
 func (d *desired) add(c Config, self overlay.Peer, peers []overlay.Peer) (usable []overlay.Peer, _ error) {
 	var errs []error
-	usable = make([]overlay.Peer, 0, len(peers))
-	for _, p := range peers {
+	var omitted []int
+	for i, p := range peers {
 		err := d.check(self, p)
-		if err == nil {
-			usable = append(usable, p)
+		if err != nil {
+			omitted = append(omitted, i)
+		} else {
 			err = d.addPeer(c, self, p)
 		}
 		if err != nil {
 			errs = append(errs, fmt.Errorf("peer %q: %w", p.Name, err))
 		}
 	}
-	return usable, errors.Join(errs...)
+	return without(peers, omitted), errors.Join(errs...)
+}
+
+// without returns the peers except those at some ascending indexes. It copies them only if it has to.
+func without(peers []overlay.Peer, indexes []int) []overlay.Peer {
+	var rest []overlay.Peer
+	next := 0
+	for _, i := range indexes {
+		rest = append(rest, peers[next:i]...)
+		next = i + 1
+	}
+
+	if len(rest) == 0 {
+		return peers[next:]
+	}
+	return append(rest, peers[next:]...)
 }
 
 // addPeer adds the state of a peer that has passed check. An unusable Pod CIDR doesn't affect the others.

@@ -178,14 +178,21 @@ func TestAnOmittedPeerOwnsNoPodCIDR(t *testing.T) {
 	require.NoError(t, err)
 	self, good, bad := testPeer(1), testPeer(2), testPeer(9)
 	bad.MAC, bad.PodCIDRs = overlay.MAC{}, good.PodCIDRs
-	peers := []overlay.Peer{bad, good}
+	first, last := testPeer(3), testPeer(4)
+	peers := []overlay.Peer{first, bad, good, bad, last}
+	owners := func() (names []string) {
+		for _, p := range []overlay.Peer{first, good, last} {
+			names = append(names, b.pods.Owner(p.PodCIDRs[0]))
+		}
+		return names
+	}
 
 	require.Error(t, b.SetTopology(overlay.Topology{Self: &self, Peers: peers}))
-	assert.Equal(t, good.Name, b.pods.Owner(good.PodCIDRs[0]))
+	assert.Equal(t, []string{"node3", "node2", "node4"}, owners())
 
 	require.NoError(t, b.SetTopology(overlay.Topology{Self: &self}))
 	require.Error(t, b.ChangePeers(overlay.Change{Added: peers}))
-	assert.Equal(t, good.Name, b.pods.Owner(good.PodCIDRs[0]))
+	assert.Equal(t, []string{"node3", "node2", "node4"}, owners())
 }
 
 func TestStateIsPrinted(t *testing.T) {
