@@ -81,7 +81,7 @@ func (c Config) checkSelf(self overlay.Peer) error {
 	}
 
 	if fault := hostnet.CheckAddress(self.Underlay); fault != nil && c.Device != nil {
-		return fmt.Errorf("Underlay=%v: %v", self.Underlay, fault)
+		return fmt.Errorf("underlay address %v: %v", self.Underlay, fault)
 	}
 	return nil
 }
