@@ -215,7 +215,7 @@ func (b *Backend) SetTopology(t overlay.Topology) error {
 	self := w.self
 	w.whole = false
 	if t.Self != nil {
-		if err := cmp.Or(checkAddress(t.Self.Underlay), checkPods(t.Self.PodCIDRs)); err != nil {
+		if err := checkSelf(*t.Self, w.self); err != nil {
 			return fmt.Errorf("set topology: local node %q: %w", t.Self.Name, err)
 		}
 		self = *t.Self

@@ -146,7 +146,7 @@ func (c Config) Validate() error {
 }
 
 // isNetwork reports whether the kernel would return the prefix in the same form.
-func isNetwork(p netip.Prefix) bool { return p.IsValid() && p == p.Masked() && !p.Addr().Is4In6() }
+func isNetwork(p netip.Prefix) bool { return hostnet.CheckPrefix(p) == nil }
 
 // FieldError reports a setting that is invalid, or that does not fit the host.
 type FieldError struct {

@@ -90,12 +90,17 @@ func (x *peerIndex) change(c overlay.Change) (t touched, _ error) {
 		x.remove(p.Name)
 	}
 	var errs []error
+	var omitted []overlay.Peer
 	for _, p := range c.Added {
 		if err := x.check(p); err != nil {
 			errs = append(errs, fmt.Errorf("peer %q: %w", p.Name, err))
+			omitted = append(omitted, p)
 			continue
 		}
 		x.add(p)
+	}
+	for _, p := range omitted { // last, so that they take no Pod CIDR from a usable peer
+		x.protect(p)
 	}
 
 	// A peer's endpoint and allowed IPs also depend on the other nodes at its address.
@@ -115,10 +120,13 @@ func (x *peerIndex) change(c overlay.Change) (t touched, _ error) {
 // check returns an error if p cannot be added: its name or a Pod CIDR is taken, or its address or a Pod CIDR is
 // unusable.
 func (x *peerIndex) check(p overlay.Peer) error {
-	if _, taken := x.nodes[p.Name]; taken || p.Name == x.self.Name {
+	if x.hasName(p.Name) {
 		return errors.New("another node has the name; give each node its own")
 	}
 	if err := checkAddress(p.Underlay); err != nil && p.Underlay.IsValid() { // without one, the node dials out
+		return err
+	}
+	if err := checkAddress(p.Alternate); err != nil && p.Alternate.IsValid() {
 		return err
 	}
 
@@ -133,6 +141,17 @@ func (x *peerIndex) check(p overlay.Peer) error {
 	return nil
 }
 
+// checkSelf refuses a local node whose device would have no underlay, or would lose its addresses and its guard.
+func checkSelf(self, last overlay.Peer) error {
+	if err := checkAddress(self.Underlay); err != nil {
+		return err
+	}
+	if len(self.PodCIDRs) == 0 && len(last.PodCIDRs) > 0 {
+		return fmt.Errorf("pod CIDRs: %v", hostnet.NoPrefix())
+	}
+	return checkPods(self.PodCIDRs)
+}
+
 func checkAddress(a netip.Addr) error {
 	if !a.IsValid() || a.Is4In6() || a.Zone() != "" {
 		return fmt.Errorf(
@@ -143,8 +162,8 @@ func checkAddress(a netip.Addr) error {
 
 func checkPods(cidrs []netip.Prefix) error {
 	for _, cidr := range cidrs {
-		if !isNetwork(cidr) {
-			return fmt.Errorf("pod CIDR %v: not a network address; clear its host bits", cidr)
+		if fault := hostnet.CheckPrefix(cidr); fault != nil {
+			return fmt.Errorf("pod CIDR %v: %v", cidr, fault)
 		}
 	}
 	return nil
@@ -168,6 +187,25 @@ func (x *peerIndex) add(p overlay.Peer) {
 	default:
 		x.noteProblem(p, BadKey, PublicKeyData, "", "is not a key of 32 bytes in base64; publish the node's public key")
 	}
+}
+
+// protect indexes only the usable Pod CIDRs of a node that has failed check. The packets for them are then dropped,
+// instead of leaving unencrypted.
+func (x *peerIndex) protect(p overlay.Peer) {
+	if x.hasName(p.Name) {
+		return
+	}
+
+	unusable := func(cidr netip.Prefix) bool { return !isNetwork(cidr) || x.pods.Owner(cidr) != "" }
+	bare := overlay.Peer{Name: p.Name, PodCIDRs: slices.DeleteFunc(slices.Clone(p.PodCIDRs), unusable)}
+	x.nodes[bare.Name] = bare
+	x.mtus[bare.Tunnel.MTU]++
+	x.pods.Change(overlay.Change{Added: []overlay.Peer{bare}})
+}
+
+func (x *peerIndex) hasName(name string) bool {
+	_, known := x.nodes[name]
+	return known || name == x.self.Name
 }
 
 func (x *peerIndex) remove(name string) {

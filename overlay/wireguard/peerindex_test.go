@@ -139,6 +139,39 @@ func TestInvalidPeersAreNamed(t *testing.T) {
 	assert.ErrorContains(t, b.SetTopology(overlay.Topology{Self: &overlay.Peer{Name: "x"}}), `local node "x": address`)
 }
 
+func TestThePodsOfAnOmittedPeerStayProtected(t *testing.T) {
+	mapped := netip.MustParseAddr("::ffff:192.0.2.9")
+	peers := []overlay.Peer{sample(2, 2), sample(3, 3), sample(4, 4), sample(5, 5)}
+	peers[0].Underlay = mapped
+	peers[1].Alternate = mapped
+	peers[2].PodCIDRs = append(peers[2].PodCIDRs, peers[3].PodCIDRs[0], netip.MustParsePrefix("10.2.0.1/24"))
+
+	x := newPeerIndex(Config{}.withDefaults(), sample(1, 1))
+	changed, err := x.change(overlay.Change{Added: peers})
+	assert.Regexp(t, `^peer "n2": .*\npeer "n3": .*\npeer "n4": .*$`, err)
+	assert.Equal(t, []wgtypes.Key{{5}}, slices.Collect(maps.Keys(x.peers)))
+	assert.Equal(t, "n5", x.pods.Owner(peers[3].PodCIDRs[0]))
+
+	p := x.protectionFor(changed.cidrs)
+	assert.Len(t, p.blackholes, len(peers))
+	for _, peer := range peers {
+		assert.Contains(t, p.blackholes, peer.PodCIDRs[0])
+		assert.Contains(t, p.guard, guarded{Prefix: peer.PodCIDRs[0]})
+	}
+}
+
+func TestTheLocalNodeDoesNotLoseItsPodCIDRs(t *testing.T) {
+	b, err := New(Config{})
+	require.NoError(t, err)
+	self, bare := sample(1, 1), sample(1, 1)
+	bare.PodCIDRs = nil
+
+	require.NoError(t, b.SetTopology(overlay.Topology{Self: &bare}), "there is nothing to lose yet")
+	require.NoError(t, b.SetTopology(overlay.Topology{Self: &self}))
+	require.ErrorContains(t, b.SetTopology(overlay.Topology{Self: &bare}), `local node "n1": pod CIDRs`)
+	assert.Equal(t, self.PodCIDRs, b.wanted.self.PodCIDRs)
+}
+
 func TestValidate(t *testing.T) {
 	for key, c := range map[string]Config{
 		"device": {Device: "-f"}, "port": {Port: 65536}, "keyFile": {KeyFile: "key"}, "mtu": {MTU: 1279},
