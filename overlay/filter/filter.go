@@ -22,6 +22,7 @@ import (
 	"github.com/cnikit/cnikit/internal/opaque"
 	"github.com/cnikit/cnikit/internal/wait"
 	"github.com/cnikit/cnikit/overlay"
+	"github.com/cnikit/cnikit/overlay/internal/hostnet"
 	"github.com/cnikit/cnikit/overlay/internal/tunnels"
 	"github.com/cnikit/cnikit/reconcile"
 )
@@ -256,9 +257,9 @@ func (f *Backend) SetTopology(t overlay.Topology) error {
 }
 
 // setNodes sets the desired members. If the topology lacks this node, it uses the last known one, because the wrapped
-// backend still follows the peers.
+// backend still follows the peers. That one also stays in place of a node that the wrapped backend is going to refuse.
 func (f *Backend) setNodes(t overlay.Topology) {
-	if t.Self != nil {
+	if t.Self != nil && !isSpoiled(*t.Self, f.self.Load()) {
 		own := *t.Self
 		own.PodCIDRs = slices.Clone(own.PodCIDRs)
 		f.self.Store(&own)
@@ -286,6 +287,19 @@ func (f *Backend) setNodes(t overlay.Topology) {
 	f.blocks.Store(&usual)
 	f.tunnels.Replace(*self, t.Peers)
 	f.wantRules()
+}
+
+// isSpoiled reports whether a local node that was usable no longer is. last is nil before the first topology.
+func isSpoiled(self overlay.Peer, last *overlay.Peer) bool {
+	return last != nil && isUsable(*last) && !isUsable(self)
+}
+
+// isUsable reports whether a local node has an IP and Pod CIDRs that rules can match. Only one from a topology that was
+// built by hand may lack them.
+func isUsable(self overlay.Peer) bool {
+	malformed := func(cidr netip.Prefix) bool { return hostnet.CheckPrefix(cidr.Masked()) != nil }
+	hasPodCIDRs := len(self.PodCIDRs) > 0 && !slices.ContainsFunc(self.PodCIDRs, malformed)
+	return hasPodCIDRs && hostnet.CheckAddress(self.Underlay) == nil
 }
 
 // blocks has the usual prefix length of Pod CIDRs for IPv4 and IPv6, which is the length on this node. A Pod CIDR of

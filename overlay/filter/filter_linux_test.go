@@ -402,6 +402,27 @@ func TestNothingIsFilteredWithoutACompleteTopology(t *testing.T) {
 }
 
 // A Pod CIDR that grows replaces the earlier one.
+func TestALocalNodeThatTheBackendRefusesChangesNoRule(t *testing.T) {
+	t.Parallel()
+	s := newSite(t, filter.Config{})
+	want := s.a.ruleset()
+
+	for name, spoil := range map[string]func(*overlay.Peer){
+		"no Pod CIDRs": func(p *overlay.Peer) { p.PodCIDRs = nil },
+		"a mapped Pod CIDR": func(p *overlay.Peer) {
+			p.PodCIDRs = []netip.Prefix{netip.MustParsePrefix("::ffff:10.244.1.0/120")}
+		},
+		"no IP":       func(p *overlay.Peer) { p.Underlay = netip.Addr{} },
+		"a mapped IP": func(p *overlay.Peer) { p.Underlay = netip.MustParseAddr("::ffff:192.0.2.1") },
+	} {
+		self := s.a.peer
+		spoil(&self)
+		require.Error(t, s.a.backend.SetTopology(overlay.Topology{Self: &self, Peers: []overlay.Peer{s.b.peer}}), name)
+		s.a.settled()
+		require.Equal(t, want, s.a.ruleset(), name)
+	}
+}
+
 func TestPodCIDRsChange(t *testing.T) {
 	s := newSite(t, filter.Config{})
 	for _, cidr := range []string{"10.244.2.0/23", "10.244.2.0/25", "10.244.2.0/24", "10.244.2.64/26", "10.244.2.0/23"} {
