@@ -393,9 +393,15 @@ func (a *agent) onChange(ctx context.Context, c overlay.Change) {
 		a.followMTU(ctx)
 	}
 
-	if a.description.Problems != nil { // the engine does not run a round for a peer that the backend omits
+	if a.mayHaveBackendProblems() { // the engine does not run a round for a peer that the backend omits
 		a.updateStatus()
 	}
+}
+
+// mayHaveBackendProblems reports whether the backend has problems with nodes, or may have had some in the last report.
+func (a *agent) mayHaveBackendProblems() bool {
+	problems := a.description.Problems
+	return problems != nil && len(a.lastReport().Problems)+len(problems()) > 0
 }
 
 // changesMTU reports whether a changed peer has or had an advertised MTU, which a backend may limit its own MTU to.

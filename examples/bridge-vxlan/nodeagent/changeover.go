@@ -139,7 +139,8 @@ func (c *changeover) Describe() overlay.Description {
 		Essential: sender.Essential,
 		Local:     slices.Concat(sender.Local, receiver.Essential, receiver.Local),
 
-		MTU: mtu, Findings: sender.Findings, ChecksRoutes: sender.ChecksRoutes, Problems: w.Problems,
+		MTU: mtu, Findings: sender.Findings, ChecksRoutes: sender.ChecksRoutes,
+		Problems: func() []overlay.Problem { return slices.Concat(w.Problems(), v.Problems()) },
 
 		Obstacles: func() error { return errors.Join(v.Obstacles(), w.Obstacles()) },
 		Advertise: func() (overlay.Parameters, map[string]string) {

@@ -55,6 +55,7 @@ func TestReference(t *testing.T) {
 		"`status` lists the problems of each node.\n"
 	page += markdownTable("kind | meaning", slices.Concat(
 		sourceRows(t, sdk+"topology.go", `\t\w+ += "([a-z-]+)" +// (.*)`, "`$1` | $2"),
+		sourceRows(t, sdk+"internal/hostnet/check.go", `a kind of problem: (.*)\.\nconst \w+ = "([a-z-]+)"`, "`$2` | $1"),
 		sourceRows(t, sdk+"wireguard/peerindex.go", `\t\w+ += "([a-z-]+)" +// (.*)`, "`$1` | with WireGuard: $2"),
 		sourceRows(t, sdk+"agent/internal/probe/probe.go", `a kind of problem: (.*)\.\nconst \w+ = "(\w+)"`, "`$2` | $1")))
 	events := sourceRows(t, sdk+"agent/kube/kube.go", `= "(PodNetwork\w+)" +// (\w+): (.*)`, "`$1` | $2 | $3")

@@ -119,7 +119,7 @@ func CheckPeerMAC(mac, own overlay.MAC, at netip.Addr, fdb map[FDBKey]FDBEntry) 
 	return nil
 }
 
-// OffLinkKind is the kind of problem for a gateway that is not on the link by which its route must leave.
+// OffLinkKind is a kind of problem: a direct route's gateway is not on the link by which the route must leave.
 const OffLinkKind = "off-link"
 
 // PodCIDRProblem returns a backend's problem with one Pod CIDR of a peer. reason includes the fix.
