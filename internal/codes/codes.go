@@ -97,7 +97,7 @@ const (
 	LoopbackMissing    = "loopback-missing"    // the runtime lacks the plugin `loopback`
 	HostPortsIgnored   = "host-ports-ignored"  // the conflist lacks portmap, because of its template, or because the plugin or its kernel modules are missing
 	BandwidthIgnored   = "bandwidth-ignored"   // the runtime lacks `cnikit-bandwidth`
-	PluginChoice       = "plugin-choice"       // the node's plugin differs from the configured one
+	PluginChoice       = "plugin-choice"       // the node [uses another plugin](configure.md#bridge-or-ptp) than the configured one, or ptp with `auto`
 	MixedPlugins       = "mixed-plugins"       // ptp pods and bridge pods run on one node, and cannot reach each other
 	UnmarkedLinks      = "unmarked-links"      // the plugin sets no owner alias on its links
 	PrivateNetNSMount  = "private-netns-mount" // the agent cannot see the namespaces of newer pods

@@ -45,7 +45,7 @@ the kernel may load modules. Paste the whole output into bug reports.`,
 
 			d.Build = o.build
 			d.Kernel = host.Setting("kernel/osrelease")
-			d.Flags = f.String()
+			d.Flags = o.flagsAsGiven()
 			d.Files = o.files
 			d.Flannel = o.flannelConfig()
 			if asJSON {
@@ -225,7 +225,12 @@ func (a *agent) checkRoutes(d *doctor.Doctor) {
 func (a *agent) checkFirewall(d *doctor.Doctor) {
 	found, err := a.firewallFindings()
 	found = append(found, text.Findings(codes.FirewallUnreadable, "", err)...)
-	d.Check("firewall", "no rule was found that drops tunnel or pod traffic", found...)
+
+	good := "no rule was found that drops tunnel or pod traffic"
+	if len(status.Select(found, reconcile.Advisory)) > 0 {
+		good = "" // it would contradict them
+	}
+	d.Check("firewall", good, found...)
 
 	if a.description.Packets == (overlay.Packets{}) {
 		return

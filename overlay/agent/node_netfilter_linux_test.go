@@ -154,6 +154,9 @@ func TestANodeWithoutPodsLeavesTheBridge(t *testing.T) {
 
 	r.awaitPlugin(t, "cnikit-ptp")
 	r.awaitNote(t, ptpChosen("no pods", "br_netfilter"))
+	r.awaitSocket(t)
+	checked, _ := r.capture(t, r.release.agent, "check", "-status-file", r.statusFile())
+	require.Regexp(t, "flags: .* -plugin=auto ", checked)
 	r.requireRefusal(t, r.addWith(t, former, late), former, late)
 	r.requireShopWorks(t)
 

@@ -42,6 +42,14 @@ func (o *options) choosePlugin() {
 	o.Conflist.Plugin = o.choice.plugin
 }
 
+// flagsAsGiven returns the command's flags, with the value of -plugin from before the choice.
+func (o *options) flagsAsGiven() string {
+	o.Conflist.Plugin = o.choice.requested
+	defer func() { o.Conflist.Plugin = o.choice.plugin }()
+
+	return o.flags.String()
+}
+
 const alreadyInUse = "the node was already using it"
 
 // keptPlugin returns the node's present plugin, and on a new node the requested one.
@@ -66,7 +74,7 @@ func (o *options) autoPlugin() pluginChoice {
 		case o.presentKeys().Routes(): // even if an older plugin has put a pod on the bridge since
 			return pluginChoice{plugin: "ptp", reason: alreadyInUse + ", and " + host.NoBridgeNetfilter}
 		case present == "bridge" && o.mayLeaveBridge():
-			reason := "it had no pods when the agent started, and " + host.NoBridgeNetfilter
+			reason := "it has switched from the bridge while it had no pods: " + host.NoBridgeNetfilter
 			return pluginChoice{plugin: "ptp", reason: reason, leavesBridge: true}
 		}
 	}
