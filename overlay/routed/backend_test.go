@@ -151,7 +151,7 @@ func TestAProblemNamesTheFieldTheValueAndTheFix(t *testing.T) {
 	}{
 		{
 			func(p *overlay.Peer) { p.Underlay = netip.Addr{} },
-			overlay.NoAddress, `Underlay "invalid IP": not IPv4, which this node uses; set it as soon as`,
+			overlay.NoAddress, `Underlay "invalid IP": missing; set it as soon as`,
 		},
 		{
 			func(p *overlay.Peer) { p.Underlay = addr("::ffff:192.0.2.3") },

@@ -66,7 +66,7 @@ func TestDesireIsolatesBadPeers(t *testing.T) {
 		spoil func(p *overlay.Peer)
 		words string
 	}{
-		"no underlay":   {func(p *overlay.Peer) { p.Underlay = netip.Addr{} }, "underlay address invalid IP: not IPv4"},
+		"no underlay":   {func(p *overlay.Peer) { p.Underlay = netip.Addr{} }, "underlay address invalid IP: missing"},
 		"ipv6 underlay": {func(p *overlay.Peer) { p.Underlay = netip.MustParseAddr("fd00::1") }, "not IPv4"},
 		"our underlay": {
 			func(p *overlay.Peer) { p.Underlay = netip.MustParseAddr("192.0.2.1") }, "underlay address 192.0.2.1: ",

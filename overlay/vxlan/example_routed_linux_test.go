@@ -45,6 +45,9 @@ func newExitBackend() (overlay.Backend, error) {
 		NextHop: func(peer overlay.Peer, cidr netip.Prefix) (netip.Addr, overlay.MAC, error) {
 			sameFamily := func(p netip.Prefix) bool { return p.Addr().Is4() == cidr.Addr().Is4() }
 			tunnelIP := peer.PodCIDRs[slices.IndexFunc(peer.PodCIDRs, sameFamily)] // topologyOf lists those first
+			if !tunnelIP.IsSingleIP() {
+				return netip.Addr{}, overlay.MAC{}, errors.New("the node has no tunnel IP in this family; give it one")
+			}
 			return tunnelIP.Addr(), peer.MAC, nil
 		},
 	})

@@ -80,17 +80,16 @@ func CheckRemote(a netip.Addr, own ...netip.Addr) *Fault {
 
 // CheckEndpoint is [CheckRemote] for a peer's underlay address, which must also be in the family of the tunnel.
 func CheckEndpoint(a netip.Addr, overIPv4 bool, own ...netip.Addr) *Fault {
-	inFamily := a.IsValid() && a.Is4() == overIPv4
-	if inFamily || a.Is4In6() {
+	if !a.IsValid() {
+		return &Fault{"missing", "set it as soon as the node has an address"}
+	}
+	if a.Is4() == overIPv4 || a.Is4In6() {
 		return CheckRemote(a, own...)
 	}
 
 	reason := "not IPv6, which this node uses"
 	if overIPv4 {
 		reason = "not IPv4, which this node uses"
-	}
-	if !a.IsValid() {
-		return &Fault{reason, "set it as soon as the node has an address"}
 	}
 	return &Fault{reason, "give all nodes an address of one family"}
 }
