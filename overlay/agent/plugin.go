@@ -24,7 +24,7 @@ type pluginChoice struct {
 // choosePlugin applies -keep-plugin and -plugin=auto. It can be called again after other options have changed.
 func (o *options) choosePlugin() {
 	requested := o.Conflist.Plugin
-	if requested == o.choice.plugin && o.choice.requested != "" {
+	if requested == o.choice.plugin { // the result of an earlier call
 		requested = o.choice.requested
 	}
 
@@ -33,7 +33,7 @@ func (o *options) choosePlugin() {
 	case requested == "auto":
 		o.choice = o.autoPlugin()
 	case o.keepPlugin && canKeep:
-		o.choice = o.keptPlugin(requested)
+		o.choice = keptPlugin(requested, o.presentPlugin())
 	default:
 		o.choice = pluginChoice{plugin: requested}
 	}
@@ -53,8 +53,8 @@ func (o *options) flagsAsGiven() string {
 const alreadyInUse = "the node was already using it"
 
 // keptPlugin returns the node's present plugin, and on a new node the requested one.
-func (o *options) keptPlugin(requested string) pluginChoice {
-	if present := o.presentPlugin(); present != "" && present != requested {
+func keptPlugin(requested, present string) pluginChoice {
+	if present != "" && present != requested {
 		return pluginChoice{plugin: present, reason: alreadyInUse}
 	}
 	return pluginChoice{plugin: requested}
@@ -78,7 +78,7 @@ func (o *options) autoPlugin() pluginChoice {
 			return pluginChoice{plugin: "ptp", reason: reason, leavesBridge: true}
 		}
 	}
-	return o.keptPlugin("bridge")
+	return keptPlugin("bridge", present)
 }
 
 // presentKeys returns the first plugin of the present conflist. It is zero on a new node.
