@@ -67,6 +67,27 @@ func TestTheAgentBesideAFirewall(t *testing.T) {
 	assert.Equal(t, "-P FORWARD DROP\n", a.do(t, "iptables-nft -S FORWARD"))
 }
 
+func TestAFirewallThatStopsTheProbesDoesNotBlockARollout(t *testing.T) {
+	t.Parallel()
+	h := newHost(t, nodeA())
+	for _, rule := range []string{
+		"-A OUTPUT -o lo -j ACCEPT", "-A OUTPUT -m conntrack --ctstate ESTABLISHED -j ACCEPT",
+		"-A OUTPUT -p udp --dport 4789 -j ACCEPT", "-A OUTPUT -p tcp --dport 443 -j ACCEPT", "-P OUTPUT DROP",
+	} {
+		h.do(t, "iptables-nft "+rule)
+	}
+
+	h.startReady(t)
+	probes := finding{Code: codes.FirewallDropsPods, Text: []string{"OUTPUT", "probes"}}
+	h.awaitOnlyFindings(t, probes)
+	h.awaitPage(t, strictProbe, "200 OK")
+
+	h.awaitSocket(t)
+	r := h.check(t, exitOK)
+	r.require(t, "note", "firewall", probes)
+	require.Empty(t, r.of("ok", "firewall"))
+}
+
 // Without the table, the first pods could send to the tunnel.
 func TestTheFirstConflistWaitsForTheSourceFilter(t *testing.T) {
 	long(t)

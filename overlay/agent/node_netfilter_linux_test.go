@@ -230,6 +230,19 @@ func TestANodeKeepsTheBridgeOnADoubt(t *testing.T) {
 	}
 }
 
+// Without an agent's report, nothing would stop an ADD that still has the old conflist.
+func TestInstallKeepsTheBridge(t *testing.T) {
+	t.Parallel()
+	r := newBridgeNode(t)
+	r.shutDown(t)
+
+	install := r.prepareInMounts(t, "mount -t tmpfs none /proc/sys/net/bridge", "install", "-plugin=auto",
+		"-conf-dir", r.path("net.d"), "-bin-dir", r.path("bin"), "-executables", r.release.plugins,
+		"-pod-cidrs=10.244.1.0/24", "-status-file", r.statusFile())
+	require.NoError(t, install.Run())
+	require.Equal(t, "cnikit-bridge", r.presentList(t).Plugins[0].Type)
+}
+
 func TestALinkWithoutAPodDoesNotKeepTheBridge(t *testing.T) {
 	long(t)
 	r := newBridgeNode(t)
