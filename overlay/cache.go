@@ -312,7 +312,7 @@ func (c *cache) save() {
 	c.report(err)
 }
 
-// stripPath removes a temporary file's random name from err, so that a lasting failure keeps the same text.
+// stripPath unwraps an [fs.PathError], because the message already names the file.
 func stripPath(err error) error {
 	var failure *fs.PathError
 	if errors.As(err, &failure) {

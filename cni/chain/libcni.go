@@ -86,25 +86,26 @@ func (c libcniCache) create(r record) error {
 	}
 
 	// libcni takes every file here for an attachment, whatever its name, but it skips directories.
+	path := c.path(r.key())
 	staging, err := os.MkdirTemp(string(c), sharedTemporaryPattern)
 	if err != nil {
-		return err
+		return disk.HideTemporary(path, err)
 	}
 	defer os.RemoveAll(staging) //nolint:errcheck // otherwise GC removes it
 
-	staged, err := disk.Stage(staging, temporaryPattern, bytes.NewReader(data), 0o600)
+	staged, err := disk.StageIn(staging, path, temporaryPattern, bytes.NewReader(data), 0o600)
 	if err != nil {
 		return err
 	}
 
 	// Unlike a rename, a link fails if the name exists. No lock covers that: the other attachment has its own.
-	switch err := os.Link(staged, c.path(r.key())); {
+	switch err := os.Link(staged, path); {
 	case errors.Is(err, fs.ErrExist):
-		return fmt.Errorf("%w: %s exists", errNameUnavailable, c.path(r.key()))
+		return fmt.Errorf("%w: %s exists", errNameUnavailable, path)
 	case errors.Is(err, syscall.ENAMETOOLONG):
-		return fmt.Errorf("%w: %s is too long", errNameUnavailable, c.path(r.key()))
+		return fmt.Errorf("%w: %s is too long", errNameUnavailable, path)
 	case err != nil:
-		return err
+		return disk.HideTemporary(path, err)
 	}
 	return disk.SyncDir(string(c))
 }

@@ -255,13 +255,13 @@ func (in *installer) writeFiles(ctx context.Context, path string) error {
 	if err := disk.MakeDir(filepath.Dir(path), 0o755); err != nil {
 		return err
 	}
-	staged, err := disk.Stage(filepath.Dir(path), "."+in.name+".*.tmp", bytes.NewReader(in.content), 0o644)
+	staged, err := disk.Stage(path, "."+in.name+".*.tmp", bytes.NewReader(in.content), 0o644)
 	if err != nil {
 		return err
 	}
 
 	if err := in.executable.Install(ctx); err != nil {
-		return errors.Join(err, os.Remove(staged))
+		return errors.Join(err, disk.Discard(staged, path))
 	}
 	if err := disk.Commit(staged, path); err != nil {
 		return err

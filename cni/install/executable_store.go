@@ -267,7 +267,7 @@ func (s *programs) commit(ctx context.Context, staged, name string, r record) er
 	}
 
 	if os.Link(staged, s.path(name)) == nil { // unlike a rename, it does not replace a file
-		return disk.Remove(staged)
+		return disk.Discard(staged, s.path(name))
 	}
 
 	there, err := s.inspect(ctx, name, r)
@@ -275,7 +275,7 @@ func (s *programs) commit(ctx context.Context, staged, name string, r record) er
 		return err
 	}
 	if there != nil && there.ownership == preferred {
-		return disk.Remove(staged)
+		return disk.Discard(staged, s.path(name))
 	}
 	return disk.Commit(staged, s.path(name))
 }

@@ -31,7 +31,7 @@ func (s *programs) stage(ctx context.Context, name string, want program, r recor
 
 	hash := sha256.New()
 	hashing := io.TeeReader(contextReader{ctx, source}, hash)
-	staged, err := disk.Stage(s.dir, "."+name+tempMark+"*", hashing, executable)
+	staged, err := disk.Stage(s.path(name), "."+name+tempMark+"*", hashing, executable)
 	if err != nil {
 		return "", err
 	}

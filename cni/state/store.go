@@ -171,13 +171,14 @@ func (s *Store[T]) Status() error {
 		return err
 	}
 
-	var probe string
+	var staged string
+	probe := filepath.Join(s.options.Dir, "."+short(s.network)+"@status")
 	err := disk.MakeDir(s.options.Dir, 0o700)
 	if err == nil {
-		probe, err = disk.Stage(s.options.Dir, "."+short(s.network)+"@status-*", strings.NewReader("{}"), 0o600)
+		staged, err = disk.Stage(probe, filepath.Base(probe)+"-*", strings.NewReader("{}"), 0o600)
 	}
 	if err == nil {
-		err = disk.Remove(probe)
+		err = disk.Discard(staged, probe)
 	}
 	if err != nil {
 		return cni.Errorf(cni.CodeNotAvailable, "state cannot be saved: %w", err)

@@ -2,6 +2,7 @@ package disk
 
 import (
 	"bytes"
+	"cmp"
 	"errors"
 	"io"
 	"io/fs"
@@ -16,7 +17,7 @@ import (
 //
 // Until it is complete the file has another name in the same directory: see [Stage].
 func Replace(path, temporary string, content []byte, mode fs.FileMode) error {
-	staged, err := Stage(filepath.Dir(path), temporary, bytes.NewReader(content), mode)
+	staged, err := Stage(path, temporary, bytes.NewReader(content), mode)
 	if err != nil {
 		return err
 	}
@@ -28,37 +29,48 @@ func Replace(path, temporary string, content []byte, mode fs.FileMode) error {
 func ReplaceUnsynced(path, temporary string, content []byte, mode fs.FileMode) error {
 	f, err := os.CreateTemp(filepath.Dir(path), temporary)
 	if err != nil {
-		return err
+		return HideTemporary(path, err)
 	}
 
 	_, err = f.Write(content)
-	if err = errors.Join(err, f.Chmod(mode), f.Close()); err == nil {
+	if err = cmp.Or(err, f.Chmod(mode), f.Close()); err == nil {
 		err = os.Rename(f.Name(), path)
 	}
 	if err != nil {
 		_ = os.Remove(f.Name()) // best effort; we report the write error instead
 	}
-	return err
+	return HideTemporary(path, err)
 }
 
-// Stage writes a file with this content and mode, independently of the umask, into a
-// directory, which must exist, and returns its path when the content is on disk. After
-// an error it removes the file.
+// Stage writes a temporary file with this content and mode, independently of the umask, into
+// the directory of path, which must exist. It returns the file's path when the content is on
+// disk. After an error it removes the file.
 //
 // The argument temporary is a pattern for the name, whose asterisk becomes random text (see
 // [os.CreateTemp]). The file may remain after a crash, so choose a recognizable name
 // that readers of the directory ignore.
-func Stage(dir, temporary string, content io.Reader, mode fs.FileMode) (string, error) {
+func Stage(path, temporary string, content io.Reader, mode fs.FileMode) (string, error) {
+	return StageIn(filepath.Dir(path), path, temporary, content, mode)
+}
+
+// StageIn is [Stage] with the temporary file in another directory.
+func StageIn(dir, path, temporary string, content io.Reader, mode fs.FileMode) (string, error) {
 	f, err := os.CreateTemp(dir, temporary)
 	if err != nil {
-		return "", err
+		return "", HideTemporary(path, err)
 	}
 
-	if err := writeAndClose(f, content, mode); err != nil {
-		_ = os.Remove(f.Name()) // best effort; we report the write error instead
-		return "", err
+	err = writeAndClose(f, content, mode)
+	if err == nil {
+		return f.Name(), nil
 	}
-	return f.Name(), nil
+	_ = os.Remove(f.Name()) // best effort; we report the write error instead
+
+	var failure *fs.PathError
+	if errors.As(err, &failure) && failure.Path == f.Name() { // otherwise content has failed
+		err = HideTemporary(path, err)
+	}
+	return "", err
 }
 
 // Commit gives a staged file its final path, in the same directory, and returns when the
@@ -68,9 +80,29 @@ func Stage(dir, temporary string, content io.Reader, mode fs.FileMode) (string, 
 func Commit(staged, path string) error {
 	if err := os.Rename(staged, path); err != nil {
 		_ = os.Remove(staged) // best effort; we report the rename error instead
-		return err
+		return HideTemporary(path, err)
 	}
 	return SyncDir(filepath.Dir(path))
+}
+
+// Discard removes a file that was staged for path, and syncs the directory. A missing file is not an error.
+func Discard(staged, path string) error { return HideTemporary(path, Remove(staged)) }
+
+// HideTemporary takes the error of one call of package os on a temporary file, and returns an [fs.PathError] that
+// names the file's destination instead. A random name would make each attempt look like a new fault to those who
+// compare or log the text. Other errors, and nil, are returned unchanged.
+func HideTemporary(destination string, err error) error {
+	const object = " temporary file for"
+
+	var ofPath *fs.PathError
+	var ofLink *os.LinkError
+	switch {
+	case errors.As(err, &ofPath):
+		return &fs.PathError{Op: ofPath.Op + object, Path: destination, Err: ofPath.Err}
+	case errors.As(err, &ofLink):
+		return &fs.PathError{Op: ofLink.Op + object, Path: destination, Err: ofLink.Err}
+	}
+	return err
 }
 
 // writeAndClose writes the content to f, sets its mode and syncs it. It closes f even after an error.

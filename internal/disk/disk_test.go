@@ -66,7 +66,7 @@ func TestReplace(t *testing.T) {
 func TestStage(t *testing.T) {
 	t.Run("the final name does not exist before the commit", func(t *testing.T) {
 		path := filepath.Join(t.TempDir(), "file")
-		staged, err := Stage(filepath.Dir(path), ".new-*", strings.NewReader("content"), 0o755)
+		staged, err := Stage(path, ".new-*", strings.NewReader("content"), 0o755)
 		require.NoError(t, err)
 		require.NoFileExists(t, path)
 		require.NoError(t, Commit(staged, path))
@@ -78,7 +78,7 @@ func TestStage(t *testing.T) {
 	t.Run("a reader that fails leaves nothing", func(t *testing.T) {
 		dir := t.TempDir()
 		cut := io.MultiReader(strings.NewReader("half"), iotest.ErrReader(io.ErrUnexpectedEOF))
-		_, err := Stage(dir, ".new-*", cut, 0o755)
+		_, err := Stage(filepath.Join(dir, "file"), ".new-*", cut, 0o755)
 		require.ErrorIs(t, err, io.ErrUnexpectedEOF)
 		requireNames(t, dir)
 	})
@@ -86,7 +86,7 @@ func TestStage(t *testing.T) {
 		dir := t.TempDir()
 		path := filepath.Join(dir, "taken")
 		require.NoError(t, os.MkdirAll(filepath.Join(path, "in the way"), 0o700))
-		staged, err := Stage(dir, ".new-*", strings.NewReader("content"), 0o755)
+		staged, err := Stage(path, ".new-*", strings.NewReader("content"), 0o755)
 		require.NoError(t, err)
 		require.Error(t, Commit(staged, path))
 		requireNames(t, dir, "taken")

@@ -140,21 +140,20 @@ func tempPattern(path string) string { return "." + filepath.Base(path) + ".*.tm
 // storeSecret writes a key file, unless it exists. If two processes race, the first wins, because its key may already
 // be published.
 func storeSecret(path string, s secret) error {
-	dir := filepath.Dir(path)
-	if err := disk.MakeDir(dir, 0o700); err != nil {
+	if err := disk.MakeDir(filepath.Dir(path), 0o700); err != nil {
 		return fmt.Errorf("store key: %w", err)
 	}
 
-	complete, err := disk.Stage(dir, tempPattern(path), strings.NewReader(s.key.String()+"\n"), 0o600)
+	complete, err := disk.Stage(path, tempPattern(path), strings.NewReader(s.key.String()+"\n"), 0o600)
 	if err != nil {
 		return fmt.Errorf("store key: %w", err)
 	}
 
 	// Unlike a rename, a hard link never replaces an existing file.
-	if err = os.Link(complete, path); errors.Is(err, fs.ErrExist) {
+	if err = disk.HideTemporary(path, os.Link(complete, path)); errors.Is(err, fs.ErrExist) {
 		err = nil
 	}
-	if err := errors.Join(err, disk.Remove(complete)); err != nil { // Remove also syncs the directory
+	if err := errors.Join(err, disk.Discard(complete, path)); err != nil { // Discard also syncs the directory
 		return fmt.Errorf("store key: %w", err)
 	}
 	return nil
