@@ -15,6 +15,7 @@ import (
 	"github.com/cnikit/cnikit/datapath"
 	"github.com/cnikit/cnikit/datapath/extension/internal/wire"
 	"github.com/cnikit/cnikit/datapath/internal/bpf"
+	"github.com/cnikit/cnikit/internal/disk"
 )
 
 // operation is one Instrument call, with its directory in bpffs. Running hooks never depend on that directory.
@@ -50,24 +51,35 @@ func (st *loadState) withOperation(fn func(*operation) error) error {
 		AttachmentContext: st.request.AttachmentContext, Config: st.request.Config, Cookie: st.result().response.Cookie,
 	}
 
-	if err := makeDir(op.dir, 0o711); err != nil {
-		return err
-	}
 	defer func() {
 		// The rename stops an extension that is still pinning after its deadline.
 		_ = os.Rename(op.dir, op.dir+"-ended")
 		_ = os.RemoveAll(op.dir + "-ended")
 	}()
 
-	for _, path := range []string{filepath.Join(op.dir, hooksDir), filepath.Join(op.dir, pinsDir)} {
-		if err := makeDir(path, 0o700); err != nil {
-			return err
-		}
-		if err := os.Lchown(path, st.session.uid, -1); err != nil {
-			return err
-		}
+	if err := makeOperationDir(op.dir, st.session.uid); err != nil {
+		return err
 	}
 	return fn(op)
+}
+
+// makeOperationDir creates the directory of an operation, with subdirectories that belong to the extension's user.
+// Its errors name only the parent, because each attempt has another directory.
+func makeOperationDir(dir string, uid int) error {
+	parent := filepath.Dir(dir)
+	if err := makeDir(dir, 0o711); err != nil {
+		return disk.HideTemporary(parent, err)
+	}
+
+	for _, path := range []string{filepath.Join(dir, hooksDir), filepath.Join(dir, pinsDir)} {
+		if err := makeDir(path, 0o700); err != nil {
+			return disk.HideTemporary(parent, err)
+		}
+		if err := os.Lchown(path, uid, -1); err != nil {
+			return disk.HideTemporary(parent, err)
+		}
+	}
+	return nil
 }
 
 // makeDir creates a directory with exactly this mode, whatever the umask.

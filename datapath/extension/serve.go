@@ -20,6 +20,7 @@ import (
 
 	"github.com/cnikit/cnikit/datapath/extension/internal/wire"
 	"github.com/cnikit/cnikit/internal/advice"
+	"github.com/cnikit/cnikit/internal/disk"
 	"github.com/cnikit/cnikit/internal/wait"
 )
 
@@ -216,6 +217,9 @@ func listen(path string) (l *net.UnixListener, socket fs.FileInfo, err error) {
 		l, err = net.ListenUnix("unix", &net.UnixAddr{Name: short})
 		return err
 	})
+	if op := (*net.OpError)(nil); errors.As(err, &op) {
+		op.Addr = &net.UnixAddr{Name: path} // instead of the random name
+	}
 	if err != nil {
 		return nil, nil, err
 	}
@@ -226,7 +230,7 @@ func listen(path string) (l *net.UnixListener, socket fs.FileInfo, err error) {
 		err = os.Rename(next, path)
 	}
 	if err != nil {
-		return nil, nil, errors.Join(err, l.Close(), os.Remove(next))
+		return nil, nil, errors.Join(disk.HideTemporary(path, err), l.Close(), disk.Discard(next, path))
 	}
 	return l, socket, nil
 }
