@@ -3,7 +3,9 @@ package rules_test
 import (
 	"encoding/json"
 	"os"
+	"path/filepath"
 	"strings"
+	"sync/atomic"
 	"testing"
 	"time"
 
@@ -174,6 +176,43 @@ func TestAddFailsWithoutRoomForTheRecord(t *testing.T) {
 		require.NoError(t, n.call(kind, cni.CommandAdd, third), "a wrong rulesDir must not stop all pods")
 		require.NoError(t, unix.Unmount(n.config.Dir, 0))
 	}
+}
+
+// The failure keeps its text, because the agent would log each new one as a new fault.
+func TestRecordsAreWrittenWhenTheDiskWorksAgain(t *testing.T) {
+	if !testenv.OwnMounts(t) {
+		return
+	}
+	n := newNode(t, "bridge")
+	for i, id := range []string{"a", "b", "c"} {
+		n.attach(id, 8080+i)
+	}
+	require.NoError(t, unix.Mount("tmpfs", n.config.Dir, "tmpfs", unix.MS_RDONLY, ""))
+	t.Cleanup(func() { require.NoError(t, unix.Unmount(n.config.Dir, 0)) })
+
+	var failedRounds atomic.Int32
+	keeper := n.newKeeper()
+	texts := map[string]bool{}
+	engine, stop := rig.Start(t, reconcile.Options{
+		Targets: []reconcile.Target{keeper.Target()}, BackoffMin: time.Millisecond, BackoffMax: time.Millisecond,
+		OnRound: func(r reconcile.Round) {
+			for _, e := range r.Failed {
+				if e.Key == nat.PortsTable && failedRounds.Add(1) <= 10 { // later ones may overlap the remount
+					texts[e.Error()] = true
+				}
+			}
+		},
+	}, keeper.Watch)
+	require.Eventually(t, func() bool { return failedRounds.Load() >= 10 }, time.Minute, time.Millisecond)
+
+	require.NoError(t, unix.Mount("", n.config.Dir, "", unix.MS_REMOUNT, ""))
+	require.Eventually(t, func() bool { return engine.Status().Targets[0].Converged }, time.Minute, time.Millisecond)
+	stop()
+
+	require.Len(t, texts, 1)
+	records, err := filepath.Glob(filepath.Join(n.config.Dir, nat.PortsTable+"@*"))
+	require.NoError(t, err)
+	require.Len(t, records, 3)
 }
 
 func TestOpenLoopbackGetsItsGuardBack(t *testing.T) {

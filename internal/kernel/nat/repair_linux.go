@@ -3,6 +3,7 @@ package nat
 import (
 	"errors"
 	"fmt"
+	"maps"
 	"slices"
 	"strings"
 )
@@ -73,8 +74,8 @@ func (t *table) repair(h Host, needed bool) error {
 	for _, comment := range r.outdated {
 		err = errors.Join(err, t.dropRecord(comment))
 	}
-	for comment, elements := range r.unrecorded {
-		err = errors.Join(err, t.writeRecord(comment, r.links[comment], elements))
+	for _, comment := range slices.Sorted(maps.Keys(r.unrecorded)) { // so that a lasting failure keeps its text
+		err = errors.Join(err, t.writeRecord(comment, r.links[comment], r.unrecorded[comment]))
 	}
 	return err
 }
