@@ -1,6 +1,7 @@
 package reconcile
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"fmt"
@@ -142,11 +143,7 @@ func (t *Table[K, V]) forgetAttempt(key K) {
 }
 
 func (t *Table[K, V]) keyError(a *attempt) KeyError {
-	err := a.err
-	if err == nil {
-		err = fmt.Errorf("%w (%d times)", ErrContested, a.tries)
-	}
-	return KeyError{Target: t.name, Key: a.name, Tries: a.tries, Retry: a.due, Err: err}
+	return KeyError{Target: t.name, Key: a.name, Tries: a.tries, Retry: a.due, Err: cmp.Or(a.err, ErrContested)}
 }
 
 const (
@@ -193,13 +190,12 @@ func (t *Table[K, V]) reportKey(r *round, key K, a *attempt) {
 	e := t.keyError(a)
 	r.Failed = append(r.Failed, e)
 
-	text, msg := ErrContested.Error(), "applied state keeps changing"
+	msg := "cannot apply"
 	switch {
-	case a.err == nil: // text omits the number of repairs, so that each one doesn't count as a new failure
+	case a.err == nil:
+		msg = "applied state keeps changing"
 	case a.deleting:
-		text, msg = a.err.Error(), "cannot delete"
-	default:
-		text, msg = a.err.Error(), "cannot apply"
+		msg = "cannot delete"
 	}
 
 	warned := t.work.warned[key]
@@ -207,7 +203,7 @@ func (t *Table[K, V]) reportKey(r *round, key K, a *attempt) {
 		warned = &logRecord{}
 		t.work.warned[key] = warned
 	}
-	if warned.due(text, time.Now()) {
+	if warned.due(e.Err.Error(), time.Now()) {
 		r.logFailure(msg, e)
 	}
 }

@@ -4,7 +4,6 @@ import (
 	"context"
 	"errors"
 	"fmt"
-	"slices"
 	"testing"
 	"time"
 
@@ -230,9 +229,13 @@ func TestContested(t *testing.T) {
 		require.Len(t, writes(f.Calls()), 1, "the first repair does not wait")
 		pass(time.Hour)
 		require.Less(t, len(writes(f.Calls())), 3600/15+20)
-		require.True(t, slices.ContainsFunc(r.newRounds(), func(round reconcile.Round) bool {
-			return len(round.Failed) > 0 && errors.Is(round.Failed[0], reconcile.ErrContested)
-		}))
+		reported := map[string]bool{}
+		for _, round := range r.newRounds() {
+			if len(round.Failed) > 0 && errors.Is(round.Failed[0], reconcile.ErrContested) {
+				reported[round.Failed[0].Error()] = true
+			}
+		}
+		require.Len(t, reported, 1, "one lasting fault has one text")
 		f.Before(nil)
 		pass(time.Minute)
 		require.Empty(t, r.target("one").Failing)
