@@ -249,9 +249,10 @@ type attempt struct {
 }
 
 // sendWrites sends the writes that are not backing off. If any still have to be retried, it returns the time of the
-// earliest retry and that write's error.
+// earliest retry, and the error of the Pod with the lowest UID, so that lasting failures don't take turns.
 func (w *writer) sendWrites(ctx context.Context, writes []write) (next time.Time, err error) {
 	attempts := map[types.UID]attempt{}
+	var failed []types.UID
 	for _, due := range writes {
 		if !wait.Sleep(ctx, time.Until(w.notBefore)) {
 			break
@@ -264,13 +265,20 @@ func (w *writer) sendWrites(ctx context.Context, writes []write) (next time.Time
 		}
 
 		attempts[due.pod.objectUID] = a
-		if a.err != nil && (err == nil || a.next.Before(next)) {
-			next, err = a.next, a.err
+		if a.err == nil {
+			continue
 		}
+		if failed == nil || a.next.Before(next) {
+			next = a.next
+		}
+		failed = append(failed, due.pod.objectUID)
 	}
 
 	w.attempts = attempts
-	return next, err
+	if failed == nil {
+		return time.Time{}, nil
+	}
+	return next, attempts[slices.Min(failed)].err
 }
 
 // tryWrite sends one write. If that fails, it doubles the previous pause and schedules a retry with jitter.

@@ -173,6 +173,25 @@ func TestPublisherBacksOff(t *testing.T) {
 	})
 }
 
+// The agent would log each new text as a new fault, and the last one as resolved.
+func TestLastingRefusalsKeepTheirText(t *testing.T) {
+	inCluster(t, func(c *cluster) {
+		c.put(apiPolicy("shop", fromPods))
+		c.put(apiPod("db", "a"))
+		c.put(apiPod("web", "a"))
+		c.refusal = func(string) int { return http.StatusForbidden }
+		p := c.publish(attachment("db", "10.0.0.2"), attachment("web", "10.0.0.3"))
+
+		c.pass(time.Second)
+		first := p.err
+		require.Error(c, first)
+		for range 20 {
+			c.pass(20 * time.Second)
+			require.EqualError(c, p.err, first.Error())
+		}
+	})
+}
+
 func TestReadersVerifyPublishedAddresses(t *testing.T) {
 	inCluster(t, func(c *cluster) {
 		c.put(apiPolicy("shop", fromPods))
