@@ -7,6 +7,7 @@ import (
 	"encoding/json"
 	"errors"
 	"fmt"
+	"io/fs"
 	"maps"
 	"net/netip"
 	"os"
@@ -16,6 +17,7 @@ import (
 	"github.com/cnikit/cnikit/cni"
 	"github.com/cnikit/cnikit/cni/netif"
 	"github.com/cnikit/cnikit/cni/remote/server"
+	"github.com/cnikit/cnikit/internal/disk"
 	"github.com/cnikit/cnikit/overlay/agent"
 	"github.com/cnikit/cnikit/overlay/agent/internal/conflist"
 	"github.com/cnikit/cnikit/overlay/agent/internal/gc"
@@ -51,7 +53,6 @@ type localPods struct {
 	records records
 	byLink  map[string]*localPod
 	running map[string]int // by name, the indexes of the links that had a carrier at the last refresh
-	stored  []byte         // the content of the file
 }
 
 // localPodsFile is the format in which [localPods] are saved.
@@ -64,6 +65,9 @@ func localPodsPath(c agent.Config) string {
 	return filepath.Join(conflist.RemoteDir(c.DataDir, c.Network), "policy-pods.json")
 }
 
+// stagedSuffix ends the name of that file while it is written. The name is fixed, so that crashes cannot pile up files.
+const stagedSuffix = ".tmp"
+
 // load reads the saved pods. It ignores a damaged file; all recorded pods in namespaces with policies then count as
 // isolated.
 func (l *localPods) load() {
@@ -74,30 +78,33 @@ func (l *localPods) load() {
 	if json.Unmarshal(content, &f) == nil && f.Version == 1 {
 		maps.DeleteFunc(f.Pods, func(_ string, pod *localPod) bool { return pod == nil })
 		maps.Copy(l.byLink, f.Pods)
-		l.stored = content
 	}
 }
 
-// save writes the pods to the file if they have changed. It needs no fsync, because pods do not survive a reboot.
+// save writes the pods to the file unless it has them. It compares with the file itself, because a failed write may
+// have removed it or left it outdated. It needs no fsync, because pods do not survive a reboot.
 func (l *localPods) save() error {
 	content, err := json.Marshal(localPodsFile{Version: 1, Pods: l.byLink})
-	nothingToStore := l.stored == nil && len(l.byLink) == 0
-	if err != nil || bytes.Equal(content, l.stored) || nothingToStore {
+	if err != nil {
 		return err
 	}
 
 	path := localPodsPath(l.config)
-	err = os.WriteFile(path+".tmp", content, 0o600)
-	if err == nil {
-		err = os.Rename(path+".tmp", path)
-	}
-	if err != nil {
-		_ = os.Remove(path) // it is outdated
-		l.stored = nil
-		return fmt.Errorf("store the isolated pods: %w", err)
+	stored, err := os.ReadFile(path)
+	nothingToStore := errors.Is(err, fs.ErrNotExist) && len(l.byLink) == 0
+	if nothingToStore || bytes.Equal(content, stored) {
+		return nil
 	}
 
-	l.stored = content
+	err = os.WriteFile(path+stagedSuffix, content, 0o600)
+	if err == nil {
+		err = os.Rename(path+stagedSuffix, path)
+	}
+	if err != nil {
+		_ = os.Remove(path + stagedSuffix)
+		_ = os.Remove(path) // it is outdated
+		return fmt.Errorf("store the isolated pods: %w", disk.HideTemporary(path, err))
+	}
 	return nil
 }
 
