@@ -27,6 +27,7 @@ import (
 	"slices"
 	"strconv"
 	"strings"
+	"sync"
 
 	"github.com/cnikit/cnikit/cni/remote"
 	"github.com/cnikit/cnikit/internal/codes"
@@ -121,11 +122,15 @@ func (s *settings) start(n *agent.Node) (agent.Hooks, error) {
 	}
 
 	// Remove an earlier agent's rules, which would isolate the next pods that get the same IPs.
+	var once sync.Once // a kernel without nftables would fail forever
 	return agent.Hooks{PrivatePages: explainPages(nil), Run: func(ctx context.Context) error {
-		if err := remove(ctx, n.Config()); err != nil {
-			n.Config().Log.Warn("the NetworkPolicy rules of a previous agent may still be in place", "error", err)
-		}
-		return nil
+		c := n.Config()
+		once.Do(func() {
+			if err := removeTables(ctx, c); err != nil {
+				c.Log.Warn("the NetworkPolicy rules of a previous agent may still be in place", "error", err)
+			}
+		})
+		return withCode(codes.PolicyGateError, removeFiles(c)) // retried until the disk is writable
 	}}, nil
 }
 
@@ -136,17 +141,26 @@ func (s *settings) check(context.Context, agent.Config) error {
 	return policy.CheckKernel() // the agent itself reports a missing br_netfilter
 }
 
-// remove deletes the policy and anti-spoofing tables. It deletes the state files too, because a later agent with
-// -network-policy would mistake them for the latest state.
+// remove deletes the tables and the state files.
 func remove(ctx context.Context, c agent.Config) error {
+	return errors.Join(removeTables(ctx, c), removeFiles(c))
+}
+
+// removeTables deletes the policy and anti-spoofing tables.
+func removeTables(ctx context.Context, c agent.Config) error {
 	err := policy.Cleanup(ctx, policy.Config{Network: c.Network, Bridge: c.Conflist.Bridge})
-	err = errors.Join(err, (&guard.Guard{Network: c.Network}).Remove())
+	return errors.Join(err, (&guard.Guard{Network: c.Network}).Remove())
+}
+
+// removeFiles deletes the state files, which a later agent with -network-policy would mistake for the latest state.
+func removeFiles(c agent.Config) (err error) {
+	if !host.IsPlain(c.Network) { // the paths would be in another directory
+		return nil
+	}
 
 	gate := remote.GatePath(conflist.Socket(c.DataDir, c.Network))
-	for _, path := range []string{gate, localPodsPath(c), tieredPath(c)} {
-		if host.IsPlain(c.Network) {
-			err = errors.Join(err, removeFile(path))
-		}
+	for _, path := range []string{gate, localPodsPath(c), localPodsPath(c) + stagedSuffix, tieredPath(c)} {
+		err = errors.Join(err, removeFile(path))
 	}
 	return err
 }
