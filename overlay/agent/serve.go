@@ -114,11 +114,6 @@ func (a *agent) servePlugins(ctx context.Context) error {
 	restored := sync.OnceFunc(func() { close(a.restored) })
 	defer restored()
 
-	idle := o.Serve == Services{}
-	if _, err := os.Stat(conflist.RemoteDir(o.DataDir, o.Network)); err != nil && idle {
-		return nil
-	}
-
 	notices := &server.Notices{
 		Dir: conflist.RecordsDir(o.DataDir, o.Network), Added: a.podAdded, Removed: a.podRemoved, Check: a.podCheck,
 	}
@@ -139,23 +134,44 @@ func (a *agent) servePlugins(ctx context.Context) error {
 		},
 	}
 
-	if idle { // new pods do not need the socket
-		if err := s.Run(ctx); err != nil {
-			a.log.Warn("cannot serve plugin requests for pods that were attached with -serve", "error", err)
-		}
+	run := func(ctx context.Context) error {
+		defer restored()
+		return s.Run(ctx)
+	}
+
+	if o.Serve == (Services{}) {
+		a.serveEarlierPods(ctx, run)
 		return nil
 	}
 
 	warn := func(err error) { a.warn(servePart, text.Findings(codes.PartFailed, servePart, err)) }
 	status.Retry(ctx, servePart, status.QuickRetry, warn, func(ctx context.Context) error {
-		defer restored()
-		err := s.Run(ctx)
+		err := run(ctx)
 		if err != nil && a.needsNotices() {
 			return fmt.Errorf("new pods wait: %w", err)
 		}
 		return err
 	})
 	return nil
+}
+
+// serveEarlierPods runs the server if an earlier agent has served plugins. New pods don't need it, so a failure is only
+// logged. It is still retried, because only the server replays the queued DELs and prunes the records.
+func (a *agent) serveEarlierPods(ctx context.Context, run func(context.Context) error) {
+	logged := ""
+	warn := func(err error) {
+		if err != nil && err.Error() != logged {
+			a.log.Warn("cannot serve plugin requests for pods that were attached with -serve", "error", err)
+		}
+		logged = fmt.Sprint(err)
+	}
+
+	status.Retry(ctx, servePart, status.SlowRetry, warn, func(ctx context.Context) error {
+		if _, missing := os.Stat(conflist.RemoteDir(a.opts.DataDir, a.opts.Network)); missing != nil {
+			return nil
+		}
+		return run(ctx)
+	})
 }
 
 // needsNotices reports whether a feature may have to protect a pod before its first packet.
