@@ -204,6 +204,23 @@ func TestCacheAppendsChangesAndStaysSmall(t *testing.T) {
 	})
 }
 
+func TestCacheCatchesUpWithoutAChange(t *testing.T) {
+	withCache(t, func(t *testing.T, c *cached) {
+		c.run(list(good()...), func(tr *overlay.Tracker) {
+			require.NoError(t, os.Rename(c.Path, c.Path+".outdated"))
+			require.NoError(t, os.Mkdir(c.Path, 0o700)) // fails each write
+			tr.Delete("c")
+		}, func(*overlay.Tracker) {
+			require.NoError(t, os.Remove(c.Path))
+			require.NoError(t, os.Rename(c.Path+".outdated", c.Path))
+		}, pause(time.Minute))
+
+		require.Len(t, c.errs, 2)
+		require.NoError(t, c.errs[1])
+		require.Equal(t, "b", names(c.run()))
+	})
+}
+
 func TestCacheGathersChangesAfterAWrite(t *testing.T) {
 	withCache(t, func(t *testing.T, c *cached) {
 		linesAfter := func(d time.Duration) int {
