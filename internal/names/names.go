@@ -1,10 +1,7 @@
 package names
 
 import (
-	"errors"
 	"fmt"
-	"io/fs"
-	"os"
 	"slices"
 	"strings"
 	"unicode/utf8"
@@ -13,13 +10,6 @@ import (
 // NoNetNS is the CNI_NETNS of a test without a container. Nothing can be created below /dev/null, and the last part
 // explains the error of a plugin that opens it.
 const NoNetNS = "/dev/null/cnitest.Invoke-has-no-network-namespace"
-
-// LeadsNowhere reports whether a CNI_NETNS is safe for the DEL of a callback or a delegate, although it is not
-// the container's namespace. Some need such a path, because they find their device or record by it.
-func LeadsNowhere(path string) bool {
-	_, err := os.Stat(path)
-	return path != "" && (path == os.DevNull || errors.Is(err, fs.ErrNotExist))
-}
 
 // FakeAPI is the environment variable with which tests replace the Kubernetes API for a plugin. It names a directory
 // with the files pod.json and namespace.json.
