@@ -71,7 +71,8 @@ func (n node) openLoopback(r *request, targets []nat.Target) error {
 		return nil
 	}
 
-	// Another program may have flushed the route to the container. No later command would notice when it is back.
+	// Another program may have flushed the route to the container. This plugin enables route_localnet only in ADD, so
+	// enable it on the link that the route will use when it returns.
 	return n.openLink(n.gatewayLink(r))
 }
 
