@@ -49,7 +49,8 @@ type progress struct {
 
 	deleting bool // the current round has yet to make its deletes
 
-	// Each pair has a count now, and when the observation behind the status began.
+	// The first of each pair is the current count. The second is its value when the last observation began; for the
+	// triggers, only a complete observation counts.
 	triggers, triggersServed               uint64
 	dependencyWrites, dependencyWritesSeen uint64
 }
