@@ -213,10 +213,12 @@ func New(b overlay.Backend, c Config) (*Backend, error) {
 	f.rules = reconcile.NewTable(tunnels.FilterRules, rules{f}, reconcile.TableOptions[string, layout]{
 		After: []reconcile.Target{f.members}, Unaffected: true, Equal: layout.equal,
 		Format: func(table string, l layout) string {
-			if l.damaged {
+			switch {
+			case l.missing:
+				return table + " is missing"
+			case l.damaged:
 				return table + " is damaged"
-			}
-			if len(l.uplinks) == 0 {
+			case len(l.uplinks) == 0:
 				return table + " as configured"
 			}
 			return table + " as configured, with the uplinks " + strings.Join(l.uplinks, ", ")

@@ -376,6 +376,21 @@ func TestRulesOutliveTheProgram(t *testing.T) {
 	require.True(t, s.passes(s.outside, s.b, "192.0.2.2"))
 }
 
+func TestPlanTellsAMissingTableFromADamagedOne(t *testing.T) {
+	n := newSite(t, filter.Config{}).b
+	n.stop()
+
+	for _, step := range []struct{ command, want string }{
+		{"flush table inet cnikit_overlay_cnikit", " is damaged => "},
+		{"flush ruleset", " is missing => "},
+	} {
+		n.ns.Exec("", "nft", step.command)
+		plan, err := n.engine.Plan(t.Context())
+		require.NoError(t, err)
+		require.Contains(t, plan.String(), step.want)
+	}
+}
+
 // Before the first topology, and after a list that lacks most nodes, no additional packets are filtered.
 func TestNothingIsFilteredWithoutACompleteTopology(t *testing.T) {
 	s := newSite(t, filter.Config{})

@@ -37,6 +37,8 @@ func (t *table) setClients([]nft.Range) error { return errors.ErrUnsupported }
 
 func (t *table) drops() (Drops, error) { return Drops{}, errors.ErrUnsupported }
 
+func (t *table) isMissing() (bool, error) { return false, errors.ErrUnsupported }
+
 func (t *table) InForce() (bool, error) { return false, errors.ErrUnsupported }
 
 func (t *table) Rewrite() error { return errors.ErrUnsupported }

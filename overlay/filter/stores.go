@@ -94,7 +94,8 @@ type layout struct {
 	blocks   blocks
 	address  netip.Addr // of this node
 	revision int        // of the [hostFacts]
-	damaged  bool
+	damaged  bool       // the rules are not in force
+	missing  bool       // the table itself is absent; implies damaged
 
 	translatedTo []netip.Prefix
 	clients      []nft.Range // like uplinks
@@ -130,6 +131,9 @@ func (s rules) Observe(ctx context.Context) (map[string]layout, error) {
 		right, err := t.InForce()
 		have.damaged = !right
 		s.backend.flows.afterObservation(right)
+		if have.damaged && err == nil {
+			have.missing, err = t.isMissing()
+		}
 		return err
 	})
 	return map[string]layout{s.backend.config.name(): have}, err

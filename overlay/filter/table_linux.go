@@ -67,6 +67,12 @@ func lacksFIB() bool {
 	return errors.Is(conn.Try(nft.Table{Chains: map[string]nft.Chain{"trial": trial}}), errors.ErrUnsupported)
 }
 
+// isMissing reports whether the kernel has no such table.
+func (t *table) isMissing() (bool, error) {
+	header, err := t.Conn.Header()
+	return err == nil && !header.Exists, err
+}
+
 // members returns all members of the groups.
 func (t *table) members() (map[member]struct{}, error) {
 	found, count := map[group][]nft.Range{}, 0
