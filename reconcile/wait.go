@@ -42,10 +42,12 @@ func (e *Engine) reconciled(requested []uint64) error {
 	var outdated error
 	for i, t := range e.targets {
 		p := t.progress()
-		if len(p.Held) > 0 {
+		switch {
+		case len(p.Held) == 1:
+			return fmt.Errorf("target %s: 1 delete is held back", p.Name)
+		case len(p.Held) > 1:
 			return fmt.Errorf("target %s: %d deletes are held back", p.Name, len(p.Held))
-		}
-		if p.deleting && status.Running {
+		case p.deleting && status.Running:
 			return fmt.Errorf("target %s: deletes are under way", p.Name)
 		}
 

@@ -214,8 +214,12 @@ func heldDeletes(target string, held []string) reconcile.Findings {
 	if len(held) == 0 {
 		return nil
 	}
-	return text.Lines(codes.DeletesHeld, target,
-		fmt.Sprintf("%s: %d deletes are held back as a precaution, such as %s", target, len(held), held[0]))
+
+	message := fmt.Sprintf("%s: %d deletes are held back as a precaution, such as %s", target, len(held), held[0])
+	if len(held) == 1 {
+		message = fmt.Sprintf("%s: the deletion of %s is held back as a precaution", target, held[0])
+	}
+	return text.Lines(codes.DeletesHeld, target, message)
 }
 
 // failure returns the warning for the error of a target.

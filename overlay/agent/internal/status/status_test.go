@@ -20,6 +20,14 @@ import (
 	"github.com/cnikit/cnikit/reconcile"
 )
 
+func TestHeldDeletesAreCounted(t *testing.T) {
+	assert.Empty(t, heldDeletes("routes", nil))
+	assert.Equal(t, []string{"routes: the deletion of a is held back as a precaution"},
+		heldDeletes("routes", []string{"a"}).Strings())
+	assert.Equal(t, []string{"routes: 2 deletes are held back as a precaution, such as a"},
+		heldDeletes("routes", []string{"a", "b"}).Strings())
+}
+
 func TestOnlyAHungRoundIsUnhealthy(t *testing.T) {
 	now := time.Now()
 	assert.NoError(t, Health(reconcile.Status{Time: now}))
