@@ -235,7 +235,7 @@ type Neighbor struct {
 }
 
 func (n Neighbor) String() string {
-	kind := "neighbour"
+	kind := "neighbor"
 	if n.Forwarding {
 		kind = "forwarding entry"
 	}

@@ -30,7 +30,7 @@ func (k EventKind) String() string {
 		return "event " + strconv.Itoa(int(k))
 	}
 	return [...]string{
-		LinkEvent: "link", AddrEvent: "address", RouteEvent: "route", NeighEvent: "neighbour", RuleEvent: "rule",
+		LinkEvent: "link", AddrEvent: "address", RouteEvent: "route", NeighEvent: "neighbor", RuleEvent: "rule",
 		NetconfEvent: "netconf", Overflow: "overflow",
 	}[k]
 }
