@@ -20,7 +20,7 @@ type RunOptions struct {
 
 // Run reconciles the datapath of this node with the nodes of the source, and repairs drift. It returns nil when ctx
 // ends, and an error when the source, the engine or the backend's Watch cannot continue. The datapath is kept in both
-// cases.
+// cases. A nil source or backend is an error.
 //
 // Run is only the core of a node agent: it installs no CNI plugins or conflist, and no filter that protects the tunnel.
 // Most programs want [github.com/cnikit/cnikit/overlay/agent], which adds those.
@@ -47,7 +47,7 @@ type Agent struct {
 	cache   *CacheOptions
 }
 
-// NewAgent returns an agent that [Agent.Run] starts.
+// NewAgent returns an agent that [Agent.Run] starts. A nil backend is an error.
 //
 // A program with its own loop, such as a controller, passes a nil source. It then either delivers the nodes to
 // [Agent].Tracker, as a source would, or builds a [Topology] and calls the backend's SetTopology. [RunOptions].Cache
