@@ -144,12 +144,8 @@ func TestIndexesAreComplete(t *testing.T) {
 	const pages, examples = "docs/README.md", "examples/README.md"
 	files := textFiles(t)
 	for name := range files {
-		index := pages
-		if name == "docs/run/upgrade-from-untagged.md" { // readers who start with a release don't need it
-			index = "CHANGELOG.md"
-		}
 		if strings.HasPrefix(name, "docs/") && path.Ext(name) == ".md" && name != pages {
-			assert.True(t, slices.Contains(linksOf(index, files[index]), name), "%s does not link to %s", index, name)
+			assert.True(t, slices.Contains(linksOf(pages, files[pages]), name), "%s does not link to %s", pages, name)
 		}
 	}
 	for _, p := range source(t).packages {
