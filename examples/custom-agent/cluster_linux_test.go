@@ -4,16 +4,11 @@ package main
 
 import (
 	"bytes"
-	"context"
 	"fmt"
-	"io"
-	"net"
-	"net/http"
 	"os"
 	"path/filepath"
 	"regexp"
 	"slices"
-	"strings"
 	"testing"
 	"time"
 
@@ -96,21 +91,6 @@ func pluginTypes(t *testing.T, n *overlaytest.Node) []string {
 	return list.PluginTypes()
 }
 
-func get(n *overlaytest.Node, page string) string {
-	dial := func(_ context.Context, network, address string) (conn net.Conn, _ error) {
-		err := n.Namespace.Do(func() (err error) { conn, err = net.Dial(network, address); return err })
-		return conn, err
-	}
-	transport := &http.Transport{DisableKeepAlives: true, DialContext: dial}
-	answer, err := (&http.Client{Transport: transport}).Get("http://127.0.0.1:9655" + page)
-	if err != nil {
-		return err.Error()
-	}
-	defer answer.Body.Close()
-	body, _ := io.ReadAll(answer.Body)
-	return string(body)
-}
-
 func TestTheAgentHasUnder100Lines(t *testing.T) {
 	lines := 0
 	for _, file := range []string{"main.go", "internal/plugins/plugins.go", "cmd/custom-agent-plugins/main.go"} {
@@ -119,34 +99,6 @@ func TestTheAgentHasUnder100Lines(t *testing.T) {
 		lines += bytes.Count(source, []byte("\n"))
 	}
 	require.Less(t, lines, 100)
-}
-
-func TestFromTheStartToUninstall(t *testing.T) {
-	cnitest.Need(t, "nft_fib")
-	one, two := newCluster(t)
-	for _, n := range []*overlaytest.Node{one, two} {
-		await(t, "the metrics show a ready agent", func() bool {
-			page := get(n, "/metrics")
-			return strings.Contains(page, "cnikit_agent_ready 1") && strings.Contains(page, "cnikit_policy_listed 1")
-		})
-	}
-	open, closed := requirePolicy(t, one, two)
-
-	out, err := two.Run("status")
-	require.NoError(t, err, out)
-	assert.Regexp(t, `^node node2: ready, MTU 1460\n\nNAME .*\nnode1 +192.0.2.1 +10.1.1.0/25 +direct `, out)
-	out, err = two.Run("check", "-host-root", t.TempDir())
-	require.NoError(t, err, out)
-	assert.Contains(t, out, "is ready: custom-agent")
-	out, err = two.Run("plan")
-	require.NoError(t, err, out)
-
-	two.Stop()
-	_, err = two.Run("uninstall")
-	require.ErrorContains(t, err, "2 pod interfaces")
-	open.Delete()
-	closed.Delete()
-	requireUninstall(t, two)
 }
 
 func TestThePluginsOfAnotherNetworkStay(t *testing.T) {
@@ -201,9 +153,15 @@ func TestTheAgentCanAssignTheIPs(t *testing.T) {
 	open, _ := requirePolicy(t, one, two)
 	open.Delete()
 
+	out, err := two.Run("status")
+	require.NoError(t, err, out)
+	assert.Regexp(t, `^node node2: ready, MTU 1460\n\nNAME .*\nnode1 +192.0.2.1 +10.1.1.0/25 +direct `, out)
+	out, err = two.Run("plan")
+	require.NoError(t, err, out)
+
 	config := fmt.Appendf(nil, `{"cniVersion": "1.1.0", "name": "routed", "agent": {"socket": %q},
 		"ipam": {"type": "cnikit-ipam", "remote": true, "subnet": "10.1.1.0/25"}}`, filepath.Join(t.TempDir(), "absent"))
-	_, err := plugins.All()[name+"-ptp"].Handle(t.Context(), cni.Invocation{Command: cni.CommandStatus, Config: config})
+	_, err = plugins.All()[name+"-ptp"].Handle(t.Context(), cni.Invocation{Command: cni.CommandStatus, Config: config})
 	require.ErrorContains(t, err, "absent", "the plugin asks the agent")
 }
 

@@ -7,6 +7,7 @@ import (
 	"os"
 	"path/filepath"
 
+	"github.com/cnikit/cnikit/examples/bridge-vxlan/plugins"
 	"github.com/cnikit/cnikit/overlay/agent"
 	"github.com/cnikit/cnikit/overlay/agent/kube"
 	"github.com/cnikit/cnikit/overlay/agent/policies"
@@ -14,10 +15,10 @@ import (
 	"github.com/cnikit/cnikit/reconcile"
 )
 
-// This is the main function of a node agent for Kubernetes. It connects the nodes with VXLAN, enforces NetworkPolicies,
-// and installs the CNI plugins that lie next to its executable.
+// This is the main function of a node agent for Kubernetes. It puts pods on a bridge, connects the nodes with VXLAN,
+// and enforces NetworkPolicies. Its executable also contains the CNI plugins, and installs itself under their names.
 func ExampleMain() {
-	backend, err := vxlan.New(vxlan.Config{})
+	backend, err := vxlan.New(vxlan.Config{Masqueraded: true})
 	if err != nil {
 		panic(err)
 	}
@@ -26,6 +27,7 @@ func ExampleMain() {
 	agent.Main(agent.Config{
 		Program:     "my-agent",
 		Backend:     backend,
+		Plugins:     plugins.All(), // bridge, IPAM, host ports and loopback
 		Executables: agent.Executables{Dir: "/opt/cni/bin"},
 		Features:    []agent.Feature{cluster.Feature(), policies.Feature(cluster, policies.Options{})},
 	})

@@ -19,7 +19,7 @@ func TestInstall(t *testing.T) {
 	h := newHost(t)
 	image := imageDir(t)
 	h.install(t, exitOK, "-executables", image)
-	for _, name := range plugins() {
+	for _, name := range defaultPlugins() {
 		want, err := os.ReadFile(filepath.Join(image, name))
 		require.NoError(t, err)
 		got, err := os.ReadFile(h.path("bin", name))

@@ -71,7 +71,7 @@ func TestUninstallLeavesLoopbackToAnotherNetwork(t *testing.T) {
 func TestAnotherPluginIsNotInstalledAsLoopback(t *testing.T) {
 	t.Parallel()
 	h, image := newHost(t), t.TempDir()
-	for _, name := range plugins() {
+	for _, name := range defaultPlugins() {
 		require.NoError(t, os.WriteFile(filepath.Join(image, name),
 			[]byte(foreignScript+`echo '{"supportedVersions": ["1.0.0"]}'`), 0o755))
 	}

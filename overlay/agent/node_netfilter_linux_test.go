@@ -303,7 +303,7 @@ func TestANodeReturnsToTheBridgeWithoutItsConflist(t *testing.T) {
 func releaseThatKeepsTheBridge(t *testing.T) release {
 	r := buildRelease(t, "f2c4f93722", "cnikit-agent", "cnikit-bridge", "cnikit-ipam", "cnikit-portmap")
 	dir := t.TempDir()
-	for _, name := range plugins() {
+	for _, name := range defaultPlugins() {
 		require.NoError(t, os.Symlink(filepath.Join(r.plugins, "cnikit-bridge"), filepath.Join(dir, name)))
 	}
 	return release{r.agent, dir}

@@ -18,8 +18,10 @@ import (
 	"github.com/cnikit/cnikit/internal/flock"
 )
 
-// plugins returns the executables that the agent installs by default.
-func plugins() []string { return []string{"cnikit-bridge", "cnikit-ipam", portmapType, "cnikit-ptp"} }
+// defaultPlugins returns the executables that the agent installs by default.
+func defaultPlugins() []string {
+	return []string{"cnikit-bridge", "cnikit-ipam", portmapType, "cnikit-ptp"}
+}
 
 // pluginOf returns the value of -plugin for a test.
 func pluginOf(t testing.TB) string {
@@ -33,7 +35,7 @@ func pluginOf(t testing.TB) string {
 // agent installs the content.
 func imageDir(t testing.TB) string {
 	dir, program := t.TempDir(), cnitest.Build(t, example+"cnikit-bridge")
-	for _, name := range plugins() {
+	for _, name := range defaultPlugins() {
 		require.NoError(t, os.Symlink(program, filepath.Join(dir, name)))
 	}
 	return dir
