@@ -219,6 +219,34 @@ func TestTheFirstPodFollowsAReportOfItsOwnPodCIDRs(t *testing.T) {
 	require.NoError(t, err)
 }
 
+// A runtime or Multus may still have the conflist of the former Node when the agent has reported the new one.
+func TestAConfigurationWithFormerPodCIDRsIsRefused(t *testing.T) {
+	t.Parallel()
+	e, file := newExecutable(t), reportFile(t)
+	add := func(container string) error {
+		config := e.config("readyFile", file, "addNeedsReady", true)
+		_, err := e.run(t, invocation(cni.CommandAdd, newSpace(t, container), "eth0"), config)
+		return err
+	}
+
+	const changed = `"ready":true,"podCIDRs":["10.1.0.0/24","fd00:9::/64"]`
+	writes(`{`+changed+`,"podCIDRsFor":"pods"}`)(t, file)
+	requireCode(t, add("c1"), cni.CodeTryAgain, "fd00:9::/64")
+	require.Empty(t, e.held(t))
+
+	writes(`{"ready":true,"podCIDRs":["10.1.0.0/24","fd00:1::/64"],"podCIDRsFor":"pods"}`)(t, file)
+	require.NoError(t, add("c2"))
+
+	writes(`{`+changed+`,"podCIDRsFor":"pods","confirmSocket":"@gone"}`)(t, file)
+	requireCode(t, add("c3"), cni.CodeTryAgain, "fd00:9::/64") // beside a pod, and without the agent
+
+	writes(`{`+changed+`,"podCIDRsFor":"another"}`)(t, file)
+	require.NoError(t, add("c4"))
+
+	writes(`{`+changed+`}`)(t, file)
+	require.NoError(t, add("c5"), "the network may take its IPs from elsewhere")
+}
+
 func TestOnlyTheNetworkThatLeftTheBridgeIsRefused(t *testing.T) {
 	t.Parallel()
 	e, pod, file := newExecutable(t), newSpace(t, "c1"), reportFile(t)

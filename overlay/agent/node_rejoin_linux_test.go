@@ -1,6 +1,7 @@
 package agent_test
 
 import (
+	"slices"
 	"testing"
 	"time"
 
@@ -12,10 +13,10 @@ import (
 )
 
 // newResetHost returns a host as "kubeadm reset" leaves it: without pods and agent, but with all files and devices.
-func newResetHost(t *testing.T) (*host, *apiServer) {
+func newResetHost(t *testing.T, flags ...string) (*host, *apiServer) {
 	h := newHost(t)
 	api := newAPIServer(t, h, nodeA())
-	h.flags = append(h.flags, h.pluginFlags(t)...)
+	h.flags = slices.Concat(h.flags, h.pluginFlags(t), flags)
 	h.startOn(t, api)
 	h.awaitStatus(t, isSettled)
 	awaitFile(t, h.path("leases", ".cnikit-topology-cnikit"))
@@ -52,6 +53,28 @@ func TestTheFirstPodAfterARejoinGetsTheNewPodCIDR(t *testing.T) {
 	h.awaitStatus(t, func(r report) bool { return r.Ready && r.PodCIDRs[0].String() == "10.244.7.0/24" })
 	require.NoError(t, early.add(t))
 	require.Equal(t, "10.244.7.2", early.ips[0].String())
+}
+
+// The runtime has read the former conflist just before the agent replaced it, or Multus has a copy.
+func TestNoPodStartsFromTheConflistOfTheFormerNode(t *testing.T) {
+	long(t)
+	h, api := newResetHost(t, "-plugin=ptp") // a bridge with the new gateway would refuse the pod anyway
+	api.put(recreatedNodeA())
+
+	late := h.newPod(t, "late")
+	err := h.callPlugins(t, func(r chain.Runner, former *chain.List) error {
+		h.startOn(t, api)
+		awaitFileText(t, h.statusFile(), "10.244.7.0/24", 1)
+		h.awaitStatus(t, isSettled)
+
+		_, err := r.Add(t.Context(), former, late.attachment())
+		return err
+	})
+	require.ErrorContains(t, err, "10.244.7.0/24")
+	require.Equal(t, cni.CodeTryAgain, cni.AsError(err).Code)
+
+	require.NoError(t, late.add(t))
+	require.Equal(t, "10.244.7.2", late.ips[0].String())
 }
 
 func TestAnEmptyNodeAsksTheAPIServerBeforeItsStoredTopology(t *testing.T) {

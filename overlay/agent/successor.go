@@ -20,7 +20,7 @@ import (
 func (r removal) hasSuccessor() bool {
 	present := r.files.Own()
 	first := conflist.KeysOf(present)[0].Type
-	marksLinks := r.files.Is(first, conflist.BridgeType) || r.files.Is(first, conflist.PTPType)
+	marksLinks := r.files.IsBridgeOrPTP(first)
 	if r.flannel != "" || (present != nil && !marksLinks) {
 		return false
 	}

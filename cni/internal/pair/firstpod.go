@@ -29,17 +29,26 @@ const agentPatience = 5 * time.Second
 
 // awaitReady is [Attachment.CheckReady] for an ADD.
 func (a *Attachment) awaitReady(ctx context.Context) error {
+	r, err := a.awaitReport(ctx)
+	if err != nil {
+		return err
+	}
+	return a.checkPodCIDRs(r)
+}
+
+// awaitReport returns a ready report that this ADD can trust.
+func (a *Attachment) awaitReport(ctx context.Context) (report, error) {
 	r, err := a.readyReport()
 	if err := a.checkPlugin(r); err != nil {
-		return err
+		return report{}, err
 	}
 
 	reported := err == nil
 	if reported && r.isConfirmed() {
-		return nil
+		return r, nil
 	}
 	if a.ReadyFile == "" || a.hasPods() {
-		return err
+		return r, err
 	}
 
 	ctx, cancel := context.WithTimeout(ctx, agentPatience)
@@ -50,7 +59,7 @@ func (a *Attachment) awaitReady(ctx context.Context) error {
 		var newer report
 		newer, err = a.readyReport()
 		if err := a.checkPlugin(newer); err != nil {
-			return err
+			return report{}, err
 		}
 
 		nothingToCompare := !reported && newer.PodCIDRs == nil
@@ -59,15 +68,29 @@ func (a *Attachment) awaitReady(ctx context.Context) error {
 		}
 
 		if reported && r.isConfirmed() {
-			return nil
+			return r, nil
 		}
 	}
 
 	if err != nil {
-		return err
+		return report{}, err
 	}
-	return errors.New("the first pod on a node waits for the node agent to confirm the node's Pod CIDRs; " +
+	return report{}, errors.New("the first pod on a node waits for the node agent to confirm the node's Pod CIDRs; " +
 		"if this lasts, check that the agent runs on this node, and read its log; " + advice.Uninstalled)
+}
+
+// outdatedConfigFix is for an ADD whose configuration is older than the agent's conflist.
+const outdatedConfigFix = "if this lasts, read the node agent's log, " +
+	"and restart any program that has copied the conflist, such as Multus"
+
+// checkPodCIDRs refuses the configuration of a former Node. Only the agent knows whether the network takes its IPs from
+// the Pod CIDRs at all.
+func (a *Attachment) checkPodCIDRs(r report) error {
+	if r.PodCIDRsFor != a.Owner.Network || r.describes(a.raw) {
+		return nil
+	}
+	return fmt.Errorf("the node has the Pod CIDRs %s, but the configuration of this ADD has other ones; %s",
+		strings.Join(strings.Fields(string(r.PodCIDRs)), ""), outdatedConfigFix)
 }
 
 // checkPlugin refuses the bridge for a network that has left it.
@@ -75,9 +98,8 @@ func (a *Attachment) checkPlugin(r report) error {
 	if a.Bridge == "" || r.NoBridgeFor != a.Owner.Network {
 		return nil
 	}
-	return fmt.Errorf("the network %q uses ptp on this node, but this ADD still has the configuration with the bridge; "+
-		"if this lasts, read the node agent's log, and restart any program that has copied the conflist, such as Multus",
-		a.Owner.Network)
+	return fmt.Errorf("the network %q uses ptp on this node, but this ADD still has the configuration with the bridge; %s",
+		a.Owner.Network, outdatedConfigFix)
 }
 
 // ConfirmBridge asks the agent again at the end of an ADD, on a node without br_netfilter. An agent that has started

@@ -32,11 +32,10 @@ type report struct {
 	Ready  *bool  `json:"ready"`
 	Reason string `json:"reason"`
 
-	NoBridgeFor string `json:"noBridgeFor"` // a network that uses ptp on this node
-
-	// Only the first pod on a node needs these.
 	ConfirmSocket string          `json:"confirmSocket"`
 	PodCIDRs      json.RawMessage `json:"podCIDRs"`
+	PodCIDRsFor   string          `json:"podCIDRsFor"` // a network whose configuration has these Pod CIDRs
+	NoBridgeFor   string          `json:"noBridgeFor"` // a network that uses ptp on this node
 }
 
 // ValidateReady refuses values that STATUS cannot use.

@@ -164,6 +164,11 @@ func (s Settings) typeOf(ours string) string {
 // Is reports whether a type names one of our plugins, by our name or by the program's.
 func (s Settings) Is(kind, ours string) bool { return kind == ours || kind == s.typeOf(ours) }
 
+// IsBridgeOrPTP reports whether a type names one of our two plugins that create a pod's interface.
+func (s Settings) IsBridgeOrPTP(kind string) bool {
+	return s.Is(kind, BridgeType) || s.Is(kind, PTPType)
+}
+
 // startsWithOwn reports whether the first plugin is the program's own bridge or ptp.
 func (s Settings) startsWithOwn() bool {
 	first := s.First()

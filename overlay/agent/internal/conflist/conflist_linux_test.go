@@ -64,6 +64,27 @@ func TestPodsWaitForTheAgentAfterAReboot(t *testing.T) {
 	assert.NotContains(t, made(t, newKeeper(t, templateOf(older+`,"addNeedsReady":false}`)), Services{}), key)
 }
 
+// The plugins refuse a configuration without the Pod CIDRs, so the agent may ask for that only if its conflist has them.
+func TestOnlyAConflistWithThePodCIDRsIsHeldToThem(t *testing.T) {
+	const subnet, ranges = `"subnet": "10.244.1.0/30"`, `"ranges": [[{"subnet": "10.244.1.0/30"}]]`
+	k := newKeeper(t, "")
+
+	k.Set([]byte(made(t, k, Services{})), podCIDRs)
+	require.Equal(t, "cnikit", k.PodCIDRsFor)
+
+	for plugins, want := range map[string]string{
+		`{"type": "cnikit-ptp", "ipam": {` + subnet + `}}`:                   "cnikit",
+		`{"type": "cnikit-bridge", "ipam": {` + ranges + `}}`:                "cnikit",
+		`{"type": "cnikit-bridge", "ipam": {"subnet": "10.244.0.0/16"}}`:     "",
+		`{"type": "cnikit-bridge", "ipam": {"type": "whereabouts"}}`:         "",
+		`{"type": "cnikit-bridge"}, {"type": "x", "ipam": {` + subnet + `}}`: "",
+		`{"type": "wrapper", "ipam": {` + subnet + `}}`:                      "",
+	} {
+		k.Set([]byte(`{"name": "cnikit", "plugins": [`+plugins+`]}`), podCIDRs)
+		assert.Equal(t, want, k.PodCIDRsFor, plugins)
+	}
+}
+
 func TestTheProgramsNamesForOurPluginsGetTheSameKeys(t *testing.T) {
 	const plugins = `{"type":"NAME-bridge","ipMasq":true,"readyFile":{{json .ReadyFile}}},{"type":"NAME-bandwidth"}`
 	handler := portmap.Plugin().Handler()

@@ -46,7 +46,7 @@ func Read(path string) (File, error) {
 // Subnets returns the subnets from which the IPAM plugins of a conflist take addresses.
 func Subnets(conflist []byte) (subnets []netip.Prefix) {
 	for _, p := range KeysOf(conflist) {
-		for _, r := range append(slices.Concat(p.IPAM.Ranges...), p.IPAM.rangeKeys) {
+		for _, r := range p.ranges() {
 			if subnet, err := netip.ParsePrefix(r.Subnet); err == nil {
 				subnets = append(subnets, subnet)
 			}
@@ -71,6 +71,15 @@ type Keys struct {
 
 // rangeKeys is the part of an IPAM range that the agent reads.
 type rangeKeys struct{ Subnet string }
+
+func (k Keys) ranges() []rangeKeys { return append(slices.Concat(k.IPAM.Ranges...), k.IPAM.rangeKeys) }
+
+// hasSubnets reports whether each prefix is the subnet of one of the plugin's ranges, in its canonical spelling.
+func (k Keys) hasSubnets(prefixes []netip.Prefix) bool {
+	ranges := k.ranges()
+	lacks := func(prefix netip.Prefix) bool { return !slices.Contains(ranges, rangeKeys{prefix.String()}) }
+	return len(prefixes) > 0 && !slices.ContainsFunc(prefixes, lacks)
+}
 
 // Routes reports whether the plugin is known to route to each pod, without a bridge.
 func (k Keys) Routes() bool { return strings.HasSuffix(k.Type, "ptp") }

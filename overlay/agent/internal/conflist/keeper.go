@@ -30,6 +30,7 @@ import (
 type Keeper struct {
 	Settings
 	MadeFor      []netip.Prefix     // Pod CIDRs of the present conflist; nil: unknown
+	PodCIDRsFor  string             // the network's name, if our plugin takes the IPs of its pods from these
 	RenderErrors reconcile.Findings // why a new conflist cannot be made, while the present one still works
 
 	log         *slog.Logger
@@ -189,6 +190,11 @@ func (k *Keeper) Set(content []byte, podCIDRs []netip.Prefix) {
 	}
 	k.wanted, k.MadeFor = content, podCIDRs
 	k.target.Replace(map[string]install.File{k.Name: {Content: content}})
+
+	k.PodCIDRsFor = ""
+	if first := KeysOf(content)[0]; k.IsBridgeOrPTP(first.Type) && first.hasSubnets(podCIDRs) {
+		k.PodCIDRsFor = k.Network
+	}
 }
 
 // Attaches reports whether the present conflist, plugins and tunnel can attach pods of the Pod CIDRs, even if an update

@@ -138,7 +138,7 @@ func (s Settings) withAgentKeys(conflist []byte) ([]byte, error) {
 		text, _ := json.Marshal(plugin) // was decoded before
 		_ = json.Unmarshal(text, &keys) // a key with another JSON type belongs to another plugin
 
-		ours := s.Is(keys.Type, BridgeType) || s.Is(keys.Type, PTPType)
+		ours := s.IsBridgeOrPTP(keys.Type)
 		writesRules := keys.IPMasq || keys.MACSpoofChk
 		if s.Is(keys.Type, portmapType) || (ours && writesRules) {
 			plugin["rulesDir"], changed = dir, true
