@@ -56,7 +56,8 @@ jobs:
         with:
           cache: cluster # as in ci.yml, whose job has built Kubernetes
           kernels: ${{ steps.kernels.outputs.list }}
-          command: make soak-${{ matrix.part }}
+          # The histories get new seeds each night. A failure prints the command that replays it.
+          command: CNIKIT_FIRST_SEED=$(date -u +%Y%m%d)00 make soak-${{ matrix.part }}
 
   newest-go:
     runs-on: ubuntu-24.04

@@ -5,6 +5,7 @@ import (
 	"encoding/json"
 	"net/http"
 	"net/http/httptest"
+	"net/netip"
 	"path"
 	"strings"
 	"testing"
@@ -47,9 +48,18 @@ func (api apiServer) putNamespace(name, team string) {
 // another Pod has taken its name.
 func (api apiServer) patchPod(p *pod, metadata, status object) {
 	metadata["uid"] = p.uid
-	body := bytes.NewReader(encode(object{"metadata": metadata, "status": status}))
+	api.patch(path.Join("namespaces", p.Namespace, "pods", p.name), object{"metadata": metadata, "status": status})
+}
 
-	request := httptest.NewRequest(http.MethodPatch, path.Join("/api/v1/namespaces", p.Namespace, "pods", p.name), body)
+// patchNode keeps the annotations that the agent writes.
+func (api apiServer) patchNode(name string, patch object) { api.patch(path.Join("nodes", name), patch) }
+
+func nodeStatus(ip netip.Addr) object {
+	return object{"addresses": []object{{"type": "InternalIP", "address": ip}}}
+}
+
+func (api apiServer) patch(name string, patch object) {
+	request := httptest.NewRequest(http.MethodPatch, path.Join("/api/v1", name), bytes.NewReader(encode(patch)))
 	request.Header.Set("Content-Type", "application/strategic-merge-patch+json")
 	api.ServeHTTP(httptest.NewRecorder(), request)
 }

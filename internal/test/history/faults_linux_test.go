@@ -59,6 +59,7 @@ func (n *node) setAPI(state string) {
 	if state != "up" && !m.apiDown {
 		m.api.Down()
 		m.apiDown = true
+		m.lostAPI.Store(true)
 	}
 
 	if state == "expire" {

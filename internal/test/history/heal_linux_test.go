@@ -18,21 +18,15 @@ const healTime = 3 * time.Minute
 // heal ends all faults, and waits until the cluster matches the model.
 func (h *history) heal() {
 	began := time.Now()
-	for _, n := range h.nodes {
+	for _, n := range h.members() {
 		n.setDisk("")
 		n.setAPI("up")
 		n.setAgent("run")
 	}
-	h.await(h.unsettledPods)
+	h.collectPods()
+	h.await(h.unsettledPods, h.strandedPods)
 
-	// This tree cannot fix what a stall does to the last release. But a new agent of that release must work.
-	for _, n := range h.nodes {
-		if n.release != 0 {
-			n.setAgent("restart")
-		}
-	}
-
-	h.await(h.complaints, h.leftovers, h.compareTraffic, h.failedChecks, h.complaints, h.compareTraffic)
+	h.await(h.complaints, h.leftovers, h.formerNodes, h.compareTraffic, h.failedChecks, h.complaints, h.compareTraffic)
 	h.note("healed", "after %v", time.Since(began).Round(time.Second))
 	h.forget()
 }
@@ -65,7 +59,7 @@ func (h *history) forget() {
 	for _, p := range h.pods {
 		p.apps.forget()
 		switch {
-		case !p.done:
+		case p.exists():
 			p.ips = slices.Clone(p.sandbox.ips)
 		case p.ending == stuck && h.api.hasPod(p):
 			p.ips = p.reported
@@ -74,8 +68,9 @@ func (h *history) forget() {
 		}
 	}
 
-	for _, n := range h.nodes {
-		n.lostDELs = false
+	for _, n := range h.members() {
+		n.lostDELs, n.newcomer = false, false
+		n.ranLastRelease = n.release != 0
 		n.noRules.end()
 		n.noRoutes.end()
 	}
@@ -88,7 +83,7 @@ func (h *history) unsettledPods() (wrong []string) {
 	for _, p := range h.pods {
 		runs := p.sandbox != nil && p.sandbox.runs() && p.sandbox.ctx.Err() == nil
 		switch {
-		case p.done:
+		case !p.exists():
 		case p.ending != "":
 			wrong = append(wrong, fmt.Sprintf("%s on %s does not end", p, p.node.name))
 		case !runs:
@@ -98,20 +93,43 @@ func (h *history) unsettledPods() (wrong []string) {
 	return wrong
 }
 
+// strandedPods lists the pods with IPs from former Pod CIDRs. As the operator would, it restarts those that the agent
+// names: docs/run/troubleshooting.md, "Pods on different nodes cannot talk".
+func (h *history) strandedPods() (wrong []string) {
+	for _, n := range h.members() {
+		status, _ := n.machine.Load().shell("cat /run/cnikit/status.json")
+
+		h.mu.Lock()
+		for _, s := range h.runningSandboxes() {
+			if s.node() != n || !s.stranded {
+				continue
+			}
+
+			wrong = append(wrong, fmt.Sprintf("%s is stranded with %v, and the status is %s", s, s.ips, status))
+			if strings.Contains(status, s.pod.String()) {
+				s.pod.restart(nil)
+			}
+		}
+		h.mu.Unlock()
+	}
+	return wrong
+}
+
 // complaints lists what the agents report, and the watches that they have not resumed.
 func (h *history) complaints() (wrong []string) {
-	for _, n := range h.nodes {
+	for _, n := range h.members() {
 		n.setAgent("run") // fails the test if the agent has ended
 
 		var status struct {
 			Ready, Stale               bool
 			Source, Blockers, Warnings []string
+			Problems                   []any
 		}
 		text, _ := n.machine.Load().shell("cat /run/cnikit/status.json")
 		err := json.Unmarshal([]byte(text), &status)
 
 		faults := slices.Concat(status.Source, status.Blockers, status.Warnings)
-		if err != nil || !status.Ready || status.Stale || len(faults) > 0 {
+		if err != nil || !status.Ready || status.Stale || len(faults)+len(status.Problems) > 0 {
 			wrong = append(wrong, fmt.Sprintf("the status of %s is %s", n.name, text))
 		}
 	}
@@ -121,8 +139,8 @@ func (h *history) complaints() (wrong []string) {
 	for _, watch := range h.api.Watches() {
 		watches[watch.Resource]++
 	}
-	for _, resource := range []string{"namespaces", "networkpolicies", "clusternetworkpolicies"} {
-		if watches[resource] < len(h.nodes) {
+	for _, resource := range []string{"nodes", "namespaces", "networkpolicies", "clusternetworkpolicies"} {
+		if watches[resource] < len(h.members()) {
 			wrong = append(wrong, fmt.Sprintf("only %d agents watch %s", watches[resource], resource))
 		}
 	}
@@ -146,10 +164,10 @@ func (h *history) failedChecks() (wrong []string) {
 }
 
 // stateScript prints a node's links, routes and files, and then its rules. It leaves out the index of the leases, which
-// is only a cache, and the position at which the search for a free IP continues.
+// is only a cache, the position at which the search for a free IP continues, and the files that match its argument.
 const stateScript = `
 	ip -o link; ip route; ip -6 route
-	find /run/cnikit /var/lib/cni -name .cnikit -prune -o -name 'last_reserved_ip*' -o \
+	find /run/cnikit /var/lib/cni -name .cnikit -prune -o -name 'last_reserved_ip*' -o -name "$1" -o \
 		-print -type f -exec cat {} \; -exec echo \;
 	echo ` + rulesFollow + `
 	nft list ruleset`
@@ -167,9 +185,9 @@ var (
 
 // leftovers lists the traces of pods that are gone.
 func (h *history) leftovers() (wrong []string) {
-	for _, n := range h.nodes {
+	for _, n := range h.members() {
 		m := n.machine.Load()
-		text, err := m.shell(stateScript)
+		text, err := m.shell(stateScript, n.excusedFiles())
 		if err != nil {
 			return []string{fmt.Sprintf("read the state of %s: %v\n%s", n.name, err, text)}
 		}
@@ -193,6 +211,17 @@ func (h *history) leftovers() (wrong []string) {
 	return wrong
 }
 
+// excusedFiles returns a pattern for the names of files that may be outdated, or "".
+func (n *node) excusedFiles() string {
+	n.h.mu.Lock()
+	defer n.h.mu.Unlock()
+
+	if n.release != 0 && n.mayHave(keepsSavedPods) { // after an upgrade, this tree must correct the file
+		return "policy-pods.json*"
+	}
+	return ""
+}
+
 // expectedTraces returns the names and IPs of a node's own pods, and the IPs that its rules may have as peers.
 func (h *history) expectedTraces(n *node) (own, peers []string) {
 	add := func(to *[]string, ips []netip.Addr) {
@@ -203,10 +232,10 @@ func (h *history) expectedTraces(n *node) (own, peers []string) {
 
 	for _, p := range h.pods {
 		switch s := p.sandbox; {
-		case !p.done && p.node == n:
+		case p.exists() && p.node == n:
 			own = append(append(own, s.id()), s.links...)
 			add(&own, s.ips)
-		case !p.done:
+		case p.exists():
 			add(&peers, s.ips)
 		case p.ending == stuck && h.api.hasPod(p):
 			add(&peers, p.reported)

@@ -1,10 +1,12 @@
 package history
 
 import (
+	"cmp"
 	"context"
 	"fmt"
 	"net/netip"
 	"os"
+	"strconv"
 	"strings"
 	"sync"
 	"testing"
@@ -20,12 +22,28 @@ func TestHistories(t *testing.T) {
 	testenv.Soak(t, "history")
 	images := buildImages(t)
 
-	for seed := 1; seed <= testenv.Scale(t, 2); seed++ {
+	first := firstSeed(t)
+	for seed := first; seed < first+testenv.Scale(t, 2); seed++ {
 		t.Run(fmt.Sprintf("%03d", seed), func(t *testing.T) {
 			t.Parallel()
-			newHistory(t, images).run(generate(seed))
+
+			h := newHistory(t, images)
+			h.again = fmt.Sprintf("make soak-history %s=%d RUN=%s", firstSeedVariable, seed, t.Name())
+			h.run(generate(seed))
 		})
 	}
+}
+
+const firstSeedVariable = "CNIKIT_FIRST_SEED"
+
+func firstSeed(t *testing.T) int {
+	text := cmp.Or(os.Getenv(firstSeedVariable), "1")
+
+	seed, err := strconv.Atoi(text)
+	if err != nil || seed < 1 {
+		t.Fatalf("%s=%q: is not a number of at least 1; leave it out for 1", firstSeedVariable, text)
+	}
+	return seed
 }
 
 // TestReplay plays the steps in the file that CNIKIT_HISTORY names, if it is set.
@@ -33,7 +51,9 @@ func TestReplay(t *testing.T) {
 	testenv.Soak(t, "history")
 
 	if path := os.Getenv("CNIKIT_HISTORY"); path != "" {
-		newHistory(t, buildImages(t)).run(readSteps(t, path))
+		h := newHistory(t, buildImages(t))
+		h.again = "make soak-history RUN=TestReplay CNIKIT_HISTORY=" + path
+		h.run(readSteps(t, path))
 	}
 }
 
@@ -44,18 +64,21 @@ type history struct {
 	ctx     context.Context // ends at the first failure
 	cancel  context.CancelFunc
 	running sync.WaitGroup
+	again   string // the command that plays the same steps
 
 	api          apiServer
 	underlay     *cnitest.Underlay
 	wire         *rig.Host // has the underlay's bridge
 	images       [2]image  // of this tree and of the last release
+	wireGuard    bool
 	backendFlags []string
 	nodes        map[string]*node
 
 	mu        sync.Mutex // guards the rest, and all pods and sandboxes
 	model     *model
-	pods      []*pod     // all that were ever created
-	sandboxes []*sandbox // the same, and the outside host
+	pods      []*pod                  // all that were ever created
+	sandboxes []*sandbox              // the same, and the outside host
+	vanished  map[netip.Addr]*sandbox // those that ran when their node left, by their first IP
 	arrivals  map[flow]arrival
 	journal   strings.Builder
 	counts    map[string]int
@@ -64,13 +87,13 @@ type history struct {
 func newHistory(t *testing.T, images [2]image) *history {
 	testenv.Kernel(t, testenv.VXLAN, testenv.IFB)
 	testenv.BridgeNetfilter(t)
-	for _, tool := range []string{"ip", "nft", "nsenter", "setpriv", "strace"} {
+	for _, tool := range []string{"bridge", "ip", "nft", "nsenter", "setpriv", "strace"} {
 		testenv.Tool(t, tool)
 	}
 
 	h := &history{
 		t: t, api: newAPIServer(t), images: images, nodes: map[string]*node{},
-		model: newModel(), arrivals: map[flow]arrival{}, counts: map[string]int{},
+		model: newModel(), vanished: map[netip.Addr]*sandbox{}, arrivals: map[flow]arrival{}, counts: map[string]int{},
 	}
 	h.ctx, h.cancel = context.WithCancel(t.Context())
 	h.underlay, h.wire = rig.NewUnderlay(t, 1500)
@@ -102,6 +125,9 @@ func (h *history) run(steps []step) {
 
 func (h *history) play(s step) {
 	n := h.nodes[s.Node]
+	if n != nil && !n.member && s.Do != "rejoin" {
+		return
+	}
 
 	switch s.Do {
 	case "backend": // before the nodes join
@@ -109,7 +135,13 @@ func (h *history) play(s step) {
 			h.useWireGuard()
 		}
 	case "join":
-		h.nodes[s.Node] = h.newNode(s.Node, s.How)
+		h.addNode(s.Node, s.How)
+	case "leave":
+		n.leave(s.How)
+	case "rejoin":
+		n.rejoin(s)
+	case "readdress":
+		n.readdress(s)
 	case "agent":
 		n.setAgent(s.How)
 	case "release":
@@ -158,6 +190,7 @@ func (h *history) changeWorkload(s step) {
 }
 
 func (h *history) useWireGuard() {
+	h.wireGuard = true
 	h.backendFlags = []string{"-backend=wireguard", "-advertise", "-wireguard-pod-ranges=10.244.0.0/16,fd00::/24"}
 	if testenv.Probe(testenv.WireGuard) != nil {
 		h.backendFlags = append(h.backendFlags, "-wireguard-userspace", testenv.WireGuardGo(h.t))
@@ -215,6 +248,7 @@ func (h *history) end() {
 
 	h.t.Log(h.counts)
 	if h.t.Failed() {
-		h.t.Logf("to replay %s, save these lines in a file, and name it in CNIKIT_HISTORY:\n%s", h.t.Name(), &h.journal)
+		h.t.Logf("to replay it, run %q, or save these lines in a file and name that in CNIKIT_HISTORY:\n%s",
+			h.again, &h.journal)
 	}
 }

@@ -14,18 +14,21 @@ import (
 	"sync/atomic"
 	"syscall"
 	"testing"
+	"time"
 
 	"github.com/stretchr/testify/require"
 
 	"github.com/cnikit/cnikit/internal/test/fakeapi"
 	"github.com/cnikit/cnikit/internal/test/rig"
 	"github.com/cnikit/cnikit/internal/test/testenv"
+	"github.com/cnikit/cnikit/internal/wait"
 )
 
 // An image is a directory with the agent and the plugins of a commit, and the flags in that commit's manifest.
 type image struct {
-	dir   string
-	flags []string
+	dir     string
+	flags   []string
+	release string // empty for this tree
 }
 
 // buildImages returns the images of this tree and of the last release.
@@ -36,9 +39,13 @@ func buildImages(t *testing.T) [2]image {
 	this := newImage(t, testenv.Build(t, example+"cnikit-agent"), testenv.Build(t, example+"cnikit-bridge"),
 		example+"deploy/cnikit.yaml")
 
-	old := testenv.Released(t, testenv.LastRelease(t), `cd examples/bridge-vxlan
+	release := testenv.LastRelease(t)
+	bin := testenv.Released(t, release, `cd examples/bridge-vxlan
 		go build -ldflags=-w -o "$BIN/" ./cnikit-agent ./cnikit-bridge; cp deploy/cnikit.yaml "$BIN"`)
-	return [2]image{this, newImage(t, old+"/cnikit-agent", old+"/cnikit-bridge", old+"/cnikit.yaml")}
+	old := newImage(t, bin+"/cnikit-agent", bin+"/cnikit-bridge", bin+"/cnikit.yaml")
+	old.release = release
+
+	return [2]image{this, old}
 }
 
 func newImage(t *testing.T, agent, plugins, manifest string) image {
@@ -64,7 +71,6 @@ type node struct {
 	h       *history
 	name    string
 	number  int
-	ip      netip.Addr
 	plugin  string
 	dir     string // has its /etc, /opt and /var/lib
 	cache   string // of its container runtime
@@ -73,8 +79,13 @@ type node struct {
 	release   int // an index of history.images
 	diskFault string
 
-	// These are guarded by history.mu.
+	// These are guarded by history.mu, which the test's goroutine needs only to change them.
+	member            bool // it has a Node
+	newcomer          bool // it has got that Node since the cluster last healed
+	cidr              int  // see podCIDRs
+	ip                netip.Addr
 	noRules, noRoutes exposure
+	ranLastRelease    bool // since the node last healed, so it may still have those plugins
 	lostDELs          bool // since the node last healed
 }
 
@@ -84,6 +95,8 @@ type machine struct {
 	ctx      context.Context
 	powerOff context.CancelFunc
 	calls    sync.RWMutex // each running plugin holds it for reading
+	booted   time.Time
+	lostAPI  atomic.Bool // at any time since then
 
 	api       *fakeapi.Endpoint
 	apiDown   bool
@@ -91,21 +104,16 @@ type machine struct {
 	agentRuns bool
 }
 
-func (h *history) newNode(name, plugin string) *node {
+func (h *history) addNode(name, plugin string) {
 	n := &node{h: h, name: name, plugin: plugin, dir: testenv.RealTempDir(h.t), cache: h.t.TempDir()}
 	n.number = len(h.nodes) + 1
-	n.ip = netip.AddrFrom4([4]byte{192, 0, 2, byte(n.number)})
 
-	// With 13 IPs in a Pod CIDR, they are soon reused.
-	cidrs := []string{fmt.Sprintf("10.244.%d.0/28", n.number), fmt.Sprintf("fd00:%d::/124", n.number)}
-	h.api.put("Node", object{
-		"metadata": object{"name": name, "uid": "node-" + name},
-		"spec":     object{"podCIDRs": cidrs},
-		"status":   object{"addresses": []object{{"type": "InternalIP", "address": n.ip}}},
-	})
+	h.mu.Lock()
+	h.nodes[name] = n
+	h.mu.Unlock()
 
-	n.boot()
-	return n
+	n.register(n.number, n.number)
+	n.boot("up")
 }
 
 func (n *node) mac() string { return fmt.Sprintf("02:00:00:00:00:%02x", n.number) }
@@ -125,11 +133,13 @@ const bootScript = `
 	ip route add default via ` + outsideIP + `
 	ip route add default via ` + outsideIPv6
 
-func (n *node) boot() {
+// boot starts the machine, for which the API server is "down" or else up.
+func (n *node) boot(api string) {
 	t := n.h.t
 	m := &machine{Node: rig.NewNode(t, n.h.underlay,
 		n.ip.String()+"/24", fmt.Sprintf("2001:db8::%d/64", n.number), fmt.Sprintf("fe80::%d/64", n.number))}
 	m.ctx, m.powerOff = context.WithCancel(n.h.ctx)
+	m.booted = time.Now()
 
 	m.Dir = n.dir
 	require.NoError(t, os.RemoveAll(filepath.Join(n.dir, "run")))
@@ -139,6 +149,9 @@ func (n *node) boot() {
 
 	m.api = n.h.api.Listen(m.NS.Do)
 	n.machine.Store(m)
+	if api == "down" {
+		n.setAPI(api)
+	}
 	if strings.HasPrefix(n.diskFault, "data") { // /run starts empty
 		n.setDisk(n.diskFault)
 	}
@@ -158,8 +171,13 @@ const shutdownScript = `
 	rm -f /var/lib/saved/filler
 	find /var/lib/saved -path '*/.cnikit-agent/*/*.json' -exec truncate -s 0 {} +`
 
-// reboot cuts the power, so no program gets to finish its work.
 func (n *node) reboot() {
+	n.shutDown()
+	n.boot("up")
+}
+
+// shutDown cuts the power, so no program gets to finish its work.
+func (n *node) shutDown() {
 	m := n.machine.Load()
 
 	n.h.mu.Lock()
@@ -179,11 +197,19 @@ func (n *node) reboot() {
 	require.NoError(n.h.t, err, out)
 
 	n.h.mu.Lock()
+	defer n.h.mu.Unlock()
 	n.noRules.end()
 	n.noRoutes.end()
-	n.h.mu.Unlock()
+}
 
-	n.boot()
+// awaitMachine returns the machine once it runs, or once the history has ended.
+func (n *node) awaitMachine() *machine {
+	for {
+		m := n.machine.Load()
+		if m.ctx.Err() == nil || !wait.Sleep(n.h.ctx, 100*time.Millisecond) {
+			return m
+		}
+	}
 }
 
 // shell runs a script on the node until a command fails, and returns its output.
@@ -207,6 +233,10 @@ func (n *node) agentProgram() string { return filepath.Join(n.h.images[n.release
 
 func (n *node) startAgent() {
 	t, m := n.h.t, n.machine.Load()
+
+	n.h.mu.Lock()
+	n.ranLastRelease = n.ranLastRelease || n.release != 0
+	n.h.mu.Unlock()
 
 	args := slices.Concat([]string{"-ec", containerScript, "sh", n.agentProgram(), "run"}, n.h.images[n.release].flags,
 		n.h.backendFlags, []string{"-node", n.name, "-plugin", n.plugin, "-bandwidth", "-kubeconfig", m.api.Kubeconfig()})

@@ -56,6 +56,9 @@ type pod struct {
 
 func (p *pod) String() string { return p.Namespace + "/" + p.name }
 
+// exists reports whether the pod has a sandbox, or is to get one.
+func (p *pod) exists() bool { return !p.done && p.node.member }
+
 func (p *pod) hostPort() int {
 	number, _ := strconv.Atoi(p.name[1:])
 	return 8000 + number
@@ -193,6 +196,7 @@ func (p *pod) setUp(s *sandbox) bool {
 	}
 	p.ips = append(p.ips, ips...)
 	if s.machine.ctx.Err() == nil {
+		s.judgeIPs(ips)
 		s.start(ips)
 	}
 	return true
@@ -214,7 +218,7 @@ func (p *pod) tearDown(s *sandbox) {
 	p.h.mu.Unlock()
 
 	for !lost {
-		err := p.callPlugins(p.node.machine.Load(), func(r chain.Runner, list *chain.List) error {
+		err := p.callPlugins(p.node.awaitMachine(), func(r chain.Runner, list *chain.List) error {
 			return r.Del(p.h.ctx, list, p.attachment(s))
 		})
 		if err == nil {

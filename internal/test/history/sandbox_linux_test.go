@@ -27,9 +27,10 @@ type sandbox struct {
 	cancel  context.CancelFunc
 
 	// These are set by a successful ADD.
-	ips     []netip.Addr // IPv4 first
-	links   []string
-	started time.Time
+	ips      []netip.Addr // IPv4 first
+	links    []string
+	started  time.Time
+	stranded bool // its IPs are from former Pod CIDRs of its node
 
 	clients []*net.UDPConn // one for each IP; nil unless the sandbox runs
 	sockets []io.Closer
@@ -70,7 +71,10 @@ func (s *sandbox) String() string {
 // start opens the sandbox's sockets. It sends at once, because policies must hold from a pod's first packet.
 func (s *sandbox) start(ips []netip.Addr) {
 	for _, other := range s.h.runningSandboxes() {
-		if slices.ContainsFunc(ips, func(ip netip.Addr) bool { return slices.Contains(other.ips, ip) }) {
+		shared := slices.ContainsFunc(ips, func(ip netip.Addr) bool { return slices.Contains(other.ips, ip) })
+		stranded := s.stranded || other.stranded // judgeIPs has excused that
+
+		if shared && (s.node() == other.node() || !stranded) {
 			s.h.fail("twice: %s got %v, but %s has %v", s, ips, other, other.ips)
 		}
 	}
@@ -144,6 +148,11 @@ func (s *sandbox) identitiesAt(n *node, family int) []identity {
 	all := s.identities(family)
 	if s.node() == n {
 		return all
+	}
+
+	// Until a node knows new Pod CIDRs, it takes their IPs for no pod's: docs/run/cluster-network-policy.md, "Limits".
+	if s.pod != nil && s.node().newcomer {
+		all = append(all, identity{ip: s.ips[family]})
 	}
 
 	for _, p := range s.h.pods {

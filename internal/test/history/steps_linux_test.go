@@ -20,6 +20,8 @@ type step struct {
 	Node   string     `json:"node,omitempty"`
 	Name   string     `json:"name,omitempty"` // of a pod or namespace
 	How    string     `json:"how,omitempty"`
+	CIDR   int        `json:"cidr,omitempty"` // see podCIDRs
+	IP     int        `json:"ip,omitempty"`   // see hostIP
 	Pod    podSpec    `json:"pod,omitzero"`
 	Policy policy     `json:"policy,omitzero"`
 	Hit    *pluginHit `json:"hit,omitempty"`
@@ -63,10 +65,19 @@ type generator struct {
 	*rand.Rand
 	sick   string          // the node that most steps of this episode hit, so that its faults overlap
 	starts map[string]step // the latest start of each pod
+
+	placed map[string]placement // of the nodes that have a Node
+	former map[string]placement // of the others
 }
 
 func generate(seed int) []step {
-	g := &generator{Rand: rand.New(rand.NewPCG(uint64(seed), 0)), starts: map[string]step{}}
+	g := &generator{
+		Rand: rand.New(rand.NewPCG(uint64(seed), 0)), starts: map[string]step{},
+		placed: map[string]placement{}, former: map[string]placement{},
+	}
+	for i, node := range nodeNames {
+		g.placed[node] = placement{cidr: i + 1, ip: i + 1}
+	}
 
 	backend := "vxlan"
 	if seed%3 == 0 {
@@ -99,9 +110,20 @@ func generate(seed int) []step {
 }
 
 func (g *generator) episode() (steps []step) {
-	g.sick = pick(g, nodeNames...)
+	g.sick = pick(g, g.members()...)
+	rejoinAt, unseenAt := g.IntN(stepsPerEpisode/2), g.IntN(2*stepsPerEpisode)
 
-	for len(steps) < stepsPerEpisode {
+	for i := range stepsPerEpisode {
+		if i == rejoinAt {
+			steps = append(steps, g.rejoinAll()...)
+		}
+		if i == unseenAt {
+			steps = append(steps, g.unseenNodeChanges(g.node())...)
+		}
+		if g.IntN(30) == 0 {
+			steps = append(steps, g.nodeChange(g.node())...)
+		}
+
 		s := g.step()
 		s.Pause = pick(g, 0, 0, 20, 100, 400, 1000, 3000)
 		steps = append(steps, s)
@@ -113,20 +135,20 @@ func (g *generator) episode() (steps []step) {
 	}
 
 	// This comes last, because a restart of the agent would hide what its lists have missed.
-	if g.IntN(2) == 0 {
-		steps = append(steps, g.missedChanges(pick(g, nodeNames...))...)
+	if g.IntN(3) > 0 {
+		steps = append(steps, g.missedChanges(pick(g, g.members()...))...)
 	}
 	return append(steps, step{Do: "heal"})
 }
 
-// missedChanges deletes objects and changes labels while a node's watches are down, and then expires the watches. Its
+// missedChanges deletes and changes objects while a node's watches are down, and then expires the watches. Its
 // agent gets no events, so only its next lists tell it what is gone. By chance, this would almost never happen.
 //
 // The steps create the policies that they delete, so that the cluster does not run out of them.
 func (g *generator) missedChanges(node string) []step {
 	namespaced, cluster := g.extraPolicy(g.networkPolicy), g.extraPolicy(g.clusterPolicy)
 
-	return []step{
+	steps := []step{
 		{Do: "api", Node: node, How: "up"},
 		{Do: "policy", Policy: namespaced},
 		{Do: "policy", Policy: cluster, Pause: 1000},
@@ -137,9 +159,11 @@ func (g *generator) missedChanges(node string) []step {
 		{Do: "stop", Name: g.pod(), How: forced},
 		{Do: "label", Name: g.pod(), How: pick(g, apps...)},
 		{Do: "team", Name: pick(g, namespaces...), How: pick(g, teams...), Pause: pick(g, 0, 1000)},
-
-		{Do: "api", Node: node, How: "expire"},
 	}
+	if g.IntN(3) > 0 {
+		steps = append(steps, g.otherNodesChange(node)...)
+	}
+	return append(steps, step{Do: "api", Node: node, How: "expire"})
 }
 
 // extraPolicy returns a policy that has rules, and a name that no other step uses.
@@ -192,23 +216,33 @@ func (g *generator) step() step {
 	}
 }
 
-func (g *generator) node() string { return pick(g, g.sick, g.sick, pick(g, nodeNames...)) }
+// node returns a node that has a Node.
+func (g *generator) node() string {
+	other := pick(g, g.members()...)
+	if _, member := g.placed[g.sick]; !member {
+		return other
+	}
+	return pick(g, g.sick, g.sick, other)
+}
 
 func (g *generator) pod() string { return g.podOn(g.node(), namespaces...) }
 
 // podOn returns "" if the node has no pod in these namespaces.
 func (g *generator) podOn(node string, namespaces ...string) string {
-	var names []string
+	names := g.podsOn(node, namespaces...)
+	if len(names) == 0 {
+		return ""
+	}
+	return pick(g, names...)
+}
+
+func (g *generator) podsOn(node string, namespaces ...string) (names []string) {
 	for _, name := range slices.Sorted(maps.Keys(g.starts)) {
 		if s := g.starts[name]; s.Node == node && slices.Contains(namespaces, s.Pod.Namespace) {
 			names = append(names, name)
 		}
 	}
-
-	if len(names) == 0 {
-		return ""
-	}
-	return pick(g, names...)
+	return names
 }
 
 func (g *generator) start(name, node, namespace string) step {

@@ -7,6 +7,7 @@ import (
 	"net"
 	"net/netip"
 	"os"
+	"slices"
 	"time"
 
 	"github.com/stretchr/testify/require"
@@ -36,6 +37,25 @@ func (h *history) flows() (all []flow) {
 				all = append(all, flow{from, to, 0}, flow{from, to, 1})
 			case to.pod == nil || to.pod.HostPort:
 				all = append(all, flow{from, to, 0})
+			}
+		}
+	}
+	return all
+}
+
+// flowsToVanished returns flows to the IPs that pods had when their node left, unless another pod has them now.
+func (h *history) flowsToVanished() (all []flow) {
+	running := h.runningSandboxes()
+	for _, to := range h.vanished {
+		for family, ip := range to.ips {
+			if slices.ContainsFunc(running, func(s *sandbox) bool { return slices.Contains(s.ips, ip) }) {
+				continue
+			}
+
+			for _, from := range running {
+				if from.pod != nil {
+					all = append(all, flow{from, to, family})
+				}
 			}
 		}
 	}
@@ -86,7 +106,7 @@ func (h *history) parse(datagram []byte) (f flow, sent time.Time) {
 func (h *history) chatter() {
 	for wait.Sleep(h.ctx, 250*time.Millisecond) {
 		h.mu.Lock()
-		for _, f := range h.flows() {
+		for _, f := range slices.Concat(h.flows(), h.flowsToVanished()) {
 			f.send()
 		}
 		h.mu.Unlock()
@@ -110,7 +130,10 @@ func (h *history) receive(s *sandbox, socket *net.UDPConn) {
 
 		h.mu.Lock()
 		f, sent := h.parse(buffer[:size])
-		f.to = s // a stale host port may have led it to another pod
+		if f.from.pod != nil && !slices.Contains(s.ips, f.to.ips[f.family]) {
+			h.fail("misdelivered: %s got a packet %s", s, f)
+		}
+		f.to = s // the IP or the host port may have led it to another pod
 
 		// An older datagram was for the IP's previous owner, and has waited for a neighbor after passing the rules:
 		// docs/design/policy.md, "Limits".
@@ -164,7 +187,7 @@ func (h *history) watchUnderlay() {
 	})
 }
 
-// judgeUnencrypted finds the node by its MAC address, because the receiver's node could also send a packet out again.
+// judgeUnencrypted finds the node by its MAC address, because a node that gets a packet could also send it out again.
 func (h *history) judgeUnencrypted(source net.HardwareAddr, datagram []byte) {
 	h.mu.Lock()
 	defer h.mu.Unlock()
@@ -176,7 +199,7 @@ func (h *history) judgeUnencrypted(source net.HardwareAddr, datagram []byte) {
 	}
 
 	// The guard and the routes back each other up, but not if both are gone: docs/design/wireguard.md, "Limits".
-	for _, n := range []*node{f.from.node(), f.to.node()} {
+	for _, n := range h.nodes {
 		if n.mac() == source.String() && n.noRules.covers(sent) && n.noRoutes.covers(sent) {
 			h.counts["unencrypted frames excused by two flushes"]++
 			return
