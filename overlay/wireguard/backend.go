@@ -5,6 +5,7 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"maps"
 	"math"
 	"net/netip"
 	"slices"
@@ -58,6 +59,26 @@ func (w *wanted) localNode() overlay.Peer {
 	w.RLock()
 	defer w.RUnlock()
 	return w.self
+}
+
+// ownGuard returns the guard's elements for this node's Pod CIDRs.
+func (w *wanted) ownGuard() (elements []guarded) {
+	for _, cidr := range w.localNode().PodCIDRs {
+		elements = append(elements, guarded{Prefix: cidr, Own: true})
+	}
+	return elements
+}
+
+// wholeGuard returns all elements of the guard.
+func (w *wanted) wholeGuard() []guarded {
+	w.RLock()
+	defer w.RUnlock()
+
+	var cidrs []netip.Prefix
+	for _, node := range w.nodes {
+		cidrs = append(cidrs, node.PodCIDRs...)
+	}
+	return slices.Collect(maps.Keys(w.protectionFor(cidrs).guard))
 }
 
 func (w *wanted) peer(key wgtypes.Key) (peer, bool) {
@@ -115,7 +136,7 @@ func New(c Config) (*Backend, error) {
 
 	// The blackholes and the guard don't wait for the device, because they must hold while it is missing. They come after
 	// the routes, so that they don't drop another backend's packets before the device takes over or after it hands over.
-	// Only the guard for this node's own Pod CIDRs is written earlier, along with the first peer.
+	// A device without peers takes over nothing, so writing its first ones writes the guard, too.
 	b.blackholes = batch.Table("wireguard blackholes", s.blackholes, reconcile.TableOptions[netip.Prefix, blackhole]{
 		Phase: 5, After: start, DeleteFloor: floor,
 	})

@@ -23,8 +23,8 @@
 //     The path of a peer does not count: the backend does not write direct routes.
 //   - blackholes: a second route for each of these Pod CIDRs, with the metric 501, which outlasts the device.
 //   - guard: the nftables table "inet cnikit_wireguard_NETWORK" drops packets for these Pod CIDRs that leave by another
-//     link than the device. It also keeps packets for the node's own pods away from its gateways. That part is written
-//     before the first peer.
+//     link than the device. It also keeps packets for the node's own pods away from its gateways. It is written before
+//     the device's first peer.
 //
 // Routes and guard are independent: packets stay off the underlay if another program removes either one. All state
 // stays when the program ends. [Backend.Cleanup] removes it.

@@ -171,26 +171,21 @@ func (g *guard) write(_ context.Context, writes []reconcile.Write[guarded, struc
 }
 
 // missingOwn returns the elements for this node's Pod CIDRs that the table lacks.
-func (g *guard) missingOwn() (missing []guarded) {
-	for _, cidr := range g.kernel.wanted.localNode().PodCIDRs {
-		own := guarded{Prefix: cidr, Own: true}
-		if _, present := g.present[own]; !present {
-			missing = append(missing, own)
+func (g *guard) missingOwn() []guarded { return g.missing(g.kernel.wanted.ownGuard()) }
+
+func (g *guard) missing(elements []guarded) (missing []guarded) {
+	for _, e := range elements {
+		if _, present := g.present[e]; !present {
+			missing = append(missing, e)
 		}
 	}
 	return missing
 }
 
-// protectOwnPods writes the elements for this node's Pod CIDRs ahead of the guard's phase. They must be in force before
-// the device has a peer: after a reboot, the node has no route to its former pods, and would pass the decrypted packets
-// for them on to its gateway. Unlike the other elements, they drop no packets that another backend could deliver.
-func (g *guard) protectOwnPods() error {
-	if g.kernel.config.ReceiveOnly {
-		return nil
-	}
-
+// addEarly adds elements ahead of the guard's phase.
+func (g *guard) addEarly(elements []guarded) error {
 	err := g.withTable(func(table *nft.Conn) error {
-		if len(g.missingOwn()) == 0 {
+		if len(g.missing(elements)) == 0 {
 			return nil
 		}
 
@@ -198,7 +193,7 @@ func (g *guard) protectOwnPods() error {
 		if err := g.read(table); err != nil {
 			return err
 		}
-		if missing := g.missingOwn(); len(missing) > 0 {
+		if missing := g.missing(elements); len(missing) > 0 {
 			return g.add(table.Batch(), missing)
 		}
 		return nil

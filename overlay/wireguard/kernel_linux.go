@@ -33,6 +33,7 @@ type kernel struct {
 	// These are from the last observation or write.
 	index, parent atomic.Int64           // of the device, and of the link with the node's address; 0: absent
 	public        atomic.Pointer[string] // the device's public key
+	hasPeers      atomic.Bool
 	conflicts     hostnet.Conflicts
 
 	// keyWritten tells Watch that its last poll of the key files is out of date. Otherwise it would miss a change that

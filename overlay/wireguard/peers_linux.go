@@ -40,6 +40,7 @@ func (k *kernel) observePeers(context.Context) (map[wgtypes.Key]peer, error) {
 		seen[p.PublicKey] = k.observedPeer(p)
 	}
 	k.endpoints.keepOnly(seen)
+	k.hasPeers.Store(len(seen) > 0)
 	return seen, nil
 }
 
@@ -59,8 +60,8 @@ func (k *kernel) writePeers(ctx context.Context, writes []reconcile.Write[wgtype
 	}
 
 	if writes[0].Op != reconcile.Remove {
-		if err := k.guard.protectOwnPods(); err != nil {
-			return fmt.Errorf("guard the Pod CIDRs of this node: %w", err)
+		if err := k.guardBeforePeers(); err != nil {
+			return fmt.Errorf("write the guard before the peers: %w", err)
 		}
 	}
 
@@ -90,6 +91,7 @@ func (k *kernel) writePeers(ctx context.Context, writes []reconcile.Write[wgtype
 			case w.Key == own: // the device ignores such a peer
 				w.Err = errors.New("node " + w.Desired.Node + " has the key of this node; rotate the key of one of the two")
 			default:
+				k.hasPeers.Store(true)
 				k.endpoints.recordWrite(w.Key, w.Desired.Endpoint, w.Observed)
 				if w.Observed == nil || w.Observed.Flaws != "" {
 					k.handshaker.request(w.Key)
@@ -98,6 +100,23 @@ func (k *kernel) writePeers(ctx context.Context, writes []reconcile.Write[wgtype
 		}
 	}
 	return nil
+}
+
+// guardBeforePeers keeps the packets that new peers send off the underlay. After a reboot, they still send packets for
+// the node's former pods, which it would pass on to its gateway. Those IPs are anywhere in the pod ranges if the node
+// has joined again with other Pod CIDRs.
+//
+// A device that has peers may be taking over from another backend, whose packets the whole guard would drop until the
+// routes are written. The elements for this node's Pod CIDRs never do.
+func (k *kernel) guardBeforePeers() error {
+	switch {
+	case k.config.ReceiveOnly:
+		return nil
+	case k.hasPeers.Load():
+		return k.guard.addEarly(k.wanted.ownGuard())
+	default:
+		return k.guard.addEarly(k.wanted.wholeGuard())
+	}
 }
 
 // changeOf converts a write to a wgctrl request. It sets only the values that differ, because the endpoint may have

@@ -3,6 +3,7 @@ package wireguard_test
 import (
 	"context"
 	"io"
+	"net/netip"
 	"strings"
 	"testing"
 
@@ -26,7 +27,7 @@ func (n *node) stopWithDevice() {
 	require.NoError(n.T, n.Conn.DelLink(n.Link(n.config.Device)))
 }
 
-// startAndStall starts an agent, and stalls the round that creates the device after the peers and before the guard.
+// startAndStall starts an agent, and stalls the round that writes the device, after the peers and before the routes.
 func (n *node) startAndStall(records []overlay.Node) {
 	t := n.T
 	backend, err := wireguard.New(n.config)
@@ -43,7 +44,7 @@ func (n *node) startAndStall(records []overlay.Node) {
 		},
 	}
 	device := backend.Describe().Essential[:1]
-	stall := batch.Table("stall", store, reconcile.TableOptions[string, string]{Phase: 4, After: device})
+	stall := batch.Table("stall", store, reconcile.TableOptions[string, string]{Phase: 3, After: device})
 	stall.Replace(map[string]string{"key": "value"})
 
 	agent, err := overlay.NewAgent(silent{}, backend, overlay.RunOptions{
@@ -57,21 +58,57 @@ func (n *node) startAndStall(records []overlay.Node) {
 	<-stalled
 }
 
-// After a reboot, the other nodes still send packets for the pods that the node had, and it has no route to these.
-func TestPacketsForALocalPodStayOnTheNodeAfterAReboot(t *testing.T) {
-	c, a, b := pair(t)
-	b.stopWithDevice()
-	require.NoError(t, b.Conn.DelLink(b.Link("pod0")))
-	require.NoError(t, nft.Flush(b.Conn.NS()))
+// After a reboot, the other nodes still send packets for the pods that the node had, and it has no route to these. If
+// it has joined again as a new Node, those IPs may no longer be its own.
+func TestPacketsForFormerPodsStayOnTheNodeAfterAReboot(t *testing.T) {
+	otherCIDRs := []string{"10.1.9.0/24", "fd00:1:9::/64"}
 
-	w := &wiretap{t: t}
-	w.listen(b, "eth0", &w.clear)
-	w.send(a, b)
+	for name, rejoin := range map[string]func(*cluster, *node){
+		"with the same Pod CIDRs": func(*cluster, *node) {},
 
+		"with other Pod CIDRs in the pod ranges": func(_ *cluster, n *node) {
+			n.config.PodRanges = []netip.Prefix{netip.MustParsePrefix("10.1.0.0/16"), netip.MustParsePrefix("fd00:1::/32")}
+			n.record.PodCIDRs = otherCIDRs
+		},
+
+		"with its Pod CIDRs at another node": func(c *cluster, n *node) {
+			c.add().record.PodCIDRs = n.record.PodCIDRs
+			n.record.PodCIDRs = otherCIDRs
+		},
+	} {
+		t.Run(name, func(t *testing.T) {
+			c, a, b := pair(t)
+			b.stopWithDevice()
+			require.NoError(t, b.Conn.DelLink(b.Link("pod0")))
+			require.NoError(t, nft.Flush(b.Conn.NS()))
+			rejoin(c, b) // the agent of a does not learn of it
+
+			w := &wiretap{t: t}
+			w.listen(b, "eth0", &w.clear)
+			w.send(a, b)
+
+			b.startAndStall(c.records())
+			w.listen(b, b.config.Device, &w.offered)
+			w.linger()
+			assert.Zero(t, w.clear.Load())
+		})
+	}
+}
+
+// Another backend carries the packets until the routes are written, even if a node joins at that moment.
+func TestADeviceWithPeersTakesOverBeforeItsGuardDrops(t *testing.T) {
+	t.Parallel()
+	c := newCluster(t)
+	c.base.ReceiveOnly = true
+	a, b, late := c.add(), c.add(), c.add()
+	c.start(a, b)
+	b.stop()
+	c.start(late)
+
+	b.config.ReceiveOnly = false
 	b.startAndStall(c.records())
-	w.listen(b, b.config.Device, &w.offered)
-	w.linger()
-	assert.Zero(t, w.clear.Load())
+	require.Len(t, b.device().Peers, 2)
+	require.NotContains(t, b.Run("nft list table "+guardTable), "never in clear")
 }
 
 func TestANewAgentKeepsTheGuardWhenItAddsPeers(t *testing.T) {

@@ -11,12 +11,14 @@ type releaseFault string
 
 const (
 	acceptsFormerConflist releaseFault = "an ADD with the conflist of the former Node succeeds"
+	guardsTooLate         releaseFault = "after a rejoin, WireGuard gets its peers before it guards the former Pod CIDRs"
 	keepsSavedPods        releaseFault = "policy-pods.json keeps the pods that were deleted while the disk failed"
 )
 
 // faultyReleases names the release that has each fault.
 var faultyReleases = map[releaseFault]string{
 	acceptsFormerConflist: "f2c4f93722",
+	guardsTooLate:         "f2c4f93722",
 	keepsSavedPods:        "f2c4f93722",
 }
 

@@ -198,10 +198,20 @@ func (h *history) judgeUnencrypted(source net.HardwareAddr, datagram []byte) {
 		return
 	}
 
-	// The guard and the routes back each other up, but not if both are gone: docs/design/wireguard.md, "Limits".
 	for _, n := range h.nodes {
-		if n.mac() == source.String() && n.noRules.covers(sent) && n.noRoutes.covers(sent) {
+		if n.mac() != source.String() {
+			continue
+		}
+
+		// The guard and the routes back each other up, but not if both are gone: docs/design/wireguard.md, "Limits".
+		if n.noRules.covers(sent) && n.noRoutes.covers(sent) {
 			h.counts["unencrypted frames excused by two flushes"]++
+			return
+		}
+
+		passedOn := n != f.from.node() && !n.hasInPodCIDRs(f.to.ips[f.family])
+		if passedOn && n.newcomer && n.mayHave(guardsTooLate) {
+			h.counts["unencrypted frames excused by the last release"]++
 			return
 		}
 	}
