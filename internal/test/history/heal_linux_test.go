@@ -180,7 +180,7 @@ var (
 		`\b(10\.244\.\d\.([2-9]|1[0-4])|fd00:\d::[2-9a-e])\b/?|\S*(\.tmp\b|-tmp-|/\.new-)\S*`)
 
 	// The elements of these sets time out by themselves, or are the bounds of ranges.
-	otherSets = regexp.MustCompile(`set (revoked|spoofing|opened|reserved|all_pods|unknown_pods)[^}]*}`)
+	otherSets = regexp.MustCompile(`set (revoked|spoofing|opened|reserved|all_pods|unknown_pods|clients)[^}]*}`)
 )
 
 // leftovers lists the traces of pods that are gone.

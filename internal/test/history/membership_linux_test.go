@@ -137,13 +137,18 @@ func (n *node) readdress(s step) {
 	n.h.api.patchNode(n.name, object{"status": nodeStatus(n.ip)})
 }
 
-// collectPods deletes the Pods that have no Node, as Kubernetes does after a while.
+// collectPods deletes the Pods that have no Node, as Kubernetes does after a while. It also deletes those that the last
+// release cannot cope with.
 func (h *history) collectPods() {
 	h.mu.Lock()
 	defer h.mu.Unlock()
 
 	for _, p := range h.pods {
-		if !p.node.member {
+		n := p.node
+		hasFormerIPs := p.ending == stuck && len(p.reported) > 0 && !n.hasInPodCIDRs(p.reported[0])
+		excused := hasFormerIPs && n.release != 0 && n.mayHave(isolatesFormerIPs)
+
+		if !n.member || excused {
 			p.stop(forced, nil)
 		}
 	}

@@ -12,6 +12,7 @@ type releaseFault string
 const (
 	acceptsFormerConflist releaseFault = "an ADD with the conflist of the former Node succeeds"
 	guardsTooLate         releaseFault = "after a rejoin, WireGuard gets its peers before it guards the former Pod CIDRs"
+	isolatesFormerIPs     releaseFault = "a terminating Pod keeps its IPs after its node has rejoined with other Pod CIDRs"
 	keepsSavedPods        releaseFault = "policy-pods.json keeps the pods that were deleted while the disk failed"
 )
 
@@ -19,6 +20,7 @@ const (
 var faultyReleases = map[releaseFault]string{
 	acceptsFormerConflist: "f2c4f93722",
 	guardsTooLate:         "f2c4f93722",
+	isolatesFormerIPs:     "f2c4f93722",
 	keepsSavedPods:        "f2c4f93722",
 }
 

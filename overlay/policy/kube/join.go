@@ -166,6 +166,12 @@ func (j *join) resolvePod(k key) (_ policy.Pod, exists bool) {
 		pod.Labels, pod.SkipUnknownPeers = s.labels, s.skipUnknown
 	}
 
+	// This pod never gets another sandbox. After a rejoin, the next owner of its IPs may be on another node, and in no
+	// watch.
+	if local && e.Terminating && e.sandboxEnded {
+		pod.Addresses = nil
+	}
+
 	if e.published == nil || j.run.opts.PodCIDRs == nil {
 		return pod, true
 	}

@@ -251,6 +251,25 @@ func TestAddressOfAnEndedSandboxIsNoPeer(t *testing.T) {
 	})
 }
 
+// A finalizer can keep such a Pod for long. If its node has joined again with another Pod CIDR, the IP's next owner is on
+// another node, and would be isolated here in its place.
+func TestALocalPodThatNeverRunsAgainHasNoAddress(t *testing.T) {
+	terminating := func(p *corev1.Pod) *corev1.Pod {
+		p.DeletionTimestamp = &metav1.Time{Time: time.Now()}
+		return p
+	}
+
+	inCluster(t, func(c *cluster) {
+		c.api.Put(
+			terminating(withoutSandbox(apiPod("over", "a", "10.0.0.2"))),
+			withoutSandbox(apiPod("restarting", "a", "10.0.0.3")),
+			terminating(apiPod("stopping", "a", "10.0.0.4")),
+		)
+		c.publish()
+		c.has("over@a", "restarting@a 10.0.0.3", "stopping@a 10.0.0.4")
+	})
+}
+
 func TestPublisherServesThePoliciesOfOtherNodes(t *testing.T) {
 	inCluster(t, func(c *cluster) {
 		c.api.Put(apiPod("web", "a"), apiPolicy("elsewhere", from(everyPod)))
