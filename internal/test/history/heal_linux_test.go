@@ -26,7 +26,7 @@ func (h *history) heal() {
 	h.collectPods()
 	h.await(h.unsettledPods, h.strandedPods)
 
-	h.await(h.complaints, h.leftovers, h.formerNodes, h.compareTraffic, h.failedChecks, h.complaints, h.compareTraffic)
+	h.await(h.formerNodes, h.complaints, h.leftovers, h.compareTraffic, h.failedChecks, h.complaints, h.compareTraffic)
 	h.note("healed", "after %v", time.Since(began).Round(time.Second))
 	h.forget()
 }
