@@ -251,8 +251,8 @@ func TestAddressOfAnEndedSandboxIsNoPeer(t *testing.T) {
 	})
 }
 
-// A finalizer can keep such a Pod for long. If its node has joined again with another Pod CIDR, the IP's next owner is on
-// another node, and would be isolated here in its place.
+// A finalizer can keep such a Pod for long. If its node has joined again with another Pod CIDR, the IP's next owner is
+// on another node, and would be isolated here in its place.
 func TestALocalPodThatNeverRunsAgainHasNoAddress(t *testing.T) {
 	terminating := func(p *corev1.Pod) *corev1.Pod {
 		p.DeletionTimestamp = &metav1.Time{Time: time.Now()}

@@ -64,7 +64,7 @@ func TestPodsWaitForTheAgentAfterAReboot(t *testing.T) {
 	assert.NotContains(t, made(t, newKeeper(t, templateOf(older+`,"addNeedsReady":false}`)), Services{}), key)
 }
 
-// The plugins refuse a configuration without the Pod CIDRs, so the agent may ask for that only if its conflist has them.
+// The plugins refuse a configuration without the Pod CIDRs, so the agent asks for that only if its conflist has them.
 func TestOnlyAConflistWithThePodCIDRsIsHeldToThem(t *testing.T) {
 	const subnet, ranges = `"subnet": "10.244.1.0/30"`, `"ranges": [[{"subnet": "10.244.1.0/30"}]]`
 	k := newKeeper(t, "")
