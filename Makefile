@@ -160,7 +160,8 @@ except = $$($(GO) list $(1) | grep -vxFf <($(GO) list $(2)))
 BPF_PACKAGES := ./datapath/... $(addprefix ./examples/,datapath-extension order-hooks count-and-drop redirect-packets trace-verdicts)
 
 # These tests run the Go compiler, which takes hours in an emulator and says nothing about the kernel.
-BUILD_PACKAGES := ./examples/cnikit-init ./examples/bridge-vxlan/deploy/... ./internal/test/archtest ./internal/tools/...
+BUILD_PACKAGES := ./examples/cnikit-init ./examples/bridge-vxlan/deploy/... ./internal/test/archtest ./internal/tools/... \
+                  ./internal/test/history
 BUILD_TESTS    := ^TestGeneratedFilesAreCurrent$$
 
 soak-cnitest soak-%-cnitest: PACKAGES = ./cni/cnitest/...

@@ -26,7 +26,8 @@ func (h *history) heal() {
 	h.collectPods()
 	h.await(h.unsettledPods, h.strandedPods)
 
-	h.await(h.formerNodes, h.complaints, h.leftovers, h.compareTraffic, h.failedChecks, h.complaints, h.compareTraffic)
+	h.await(h.tracesOfFormerNodes, h.complaints, h.leftovers, h.compareTraffic,
+		h.failedChecks, h.complaints, h.compareTraffic)
 	h.note("healed", "after %v", time.Since(began).Round(time.Second))
 	h.forget()
 }
@@ -70,7 +71,7 @@ func (h *history) forget() {
 
 	for _, n := range h.members() {
 		n.lostDELs, n.newcomer = false, false
-		n.ranLastRelease = n.release != 0
+		n.ranLastRelease = n.runsLastRelease()
 		n.noRules.end()
 		n.noRoutes.end()
 	}
@@ -216,7 +217,7 @@ func (n *node) excusedFiles() string {
 	n.h.mu.Lock()
 	defer n.h.mu.Unlock()
 
-	if n.release != 0 && n.mayHave(keepsSavedPods) { // after an upgrade, this tree must correct the file
+	if n.runsLastRelease() && n.mayHave(keepsSavedPods) { // after an upgrade, this tree must correct the file
 		return "policy-pods.json*"
 	}
 	return ""

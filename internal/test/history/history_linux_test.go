@@ -20,17 +20,24 @@ import (
 
 func TestHistories(t *testing.T) {
 	testenv.Soak(t, "history")
+	first := firstSeed(t)
+	last := first + testenv.Scale(t, 2) - 1
 	images := buildImages(t)
 
-	first := firstSeed(t)
-	for seed := first; seed < first+testenv.Scale(t, 2); seed++ {
+	selected := false
+	for seed := first; seed <= last; seed++ {
 		t.Run(fmt.Sprintf("%03d", seed), func(t *testing.T) {
+			selected = true
 			t.Parallel()
 
 			h := newHistory(t, images)
 			h.again = fmt.Sprintf("make soak-history %s=%d RUN=%s", firstSeedVariable, seed, t.Name())
 			h.run(generate(seed))
 		})
+	}
+
+	if !selected {
+		t.Errorf("-run selects none of the seeds %d to %d; set %s to the one that you want", first, last, firstSeedVariable)
 	}
 }
 

@@ -11,10 +11,10 @@ import (
 	"golang.zx2c4.com/wireguard/wgctrl/wgtypes"
 )
 
-// This file compares what the kernels have about other nodes with the Nodes that exist. It asks no agent.
+// This file compares what the kernels know about other nodes with the Nodes that exist. It asks no agent.
 
-// tunnelScript prints what a node has about its peers, apart from the WireGuard device. It leaves out the policy table,
-// in which a deleted Node's ranges count for some more minutes: docs/design/policy.md, "The addresses of a pod".
+// tunnelScript prints what a node knows about its peers, apart from the WireGuard device. It leaves out the policy
+// table, in which a deleted Node's ranges stay for a few minutes: docs/design/policy.md, "The addresses of a pod".
 const tunnelScript = `
 	ip -o address
 	ip route show table all
@@ -39,7 +39,7 @@ var (
 	}
 )
 
-// A tunnelState is what a node's kernel has about the overlay.
+// A tunnelState is what a node's kernel knows about the overlay.
 type tunnelState struct {
 	text     string   // from tunnelScript, with the endpoints and allowed IPs of the WireGuard peers
 	identity string   // the MAC address of its VXLAN device, or its public key
@@ -75,7 +75,7 @@ func (state *tunnelState) addWireGuard(m *machine) error {
 		if err != nil {
 			return err
 		}
-		defer client.Close() //nolint:errcheck // nothing was written
+		defer client.Close()
 
 		device, err = client.Device("cnikit.wg")
 		return err
@@ -95,8 +95,8 @@ func (state *tunnelState) addWireGuard(m *machine) error {
 	return nil
 }
 
-// formerNodes lists the traces of Nodes that are gone, and of the former IPs of the others.
-func (h *history) formerNodes() (wrong []string) {
+// tracesOfFormerNodes lists the traces of Nodes that are gone, and of the former IPs of the others.
+func (h *history) tracesOfFormerNodes() (wrong []string) {
 	members := h.members()
 
 	states := make([]tunnelState, len(members))
@@ -125,7 +125,7 @@ func (h *history) formerNodes() (wrong []string) {
 func formerAddresses(text string, members []*node) (found []string) {
 	for line := range strings.Lines(text) {
 		for _, match := range address.FindAllStringSubmatch(line, -1) {
-			ip, _ := netip.ParseAddr(match[1]) // no node has the zero value
+			ip, _ := netip.ParseAddr(match[1]) // an invalid match belongs to no node, so it is reported
 			owns := func(n *node) bool { return n.ip == ip || n.hasInPodCIDRs(ip) }
 
 			if !slices.Contains(commonAddresses, match[0]) && !slices.ContainsFunc(members, owns) {

@@ -12,6 +12,8 @@ import (
 	"github.com/cnikit/cnikit/internal/wait"
 )
 
+// Here a node is a machine with its disk, and a Node is the object that makes it a member of the cluster.
+
 // These are the orders in which a node leaves.
 const (
 	nodeFirst    = "Node first" // the machine runs on for a moment
@@ -39,7 +41,7 @@ func (n *node) hasInPodCIDRs(ip netip.Addr) bool {
 	return slices.ContainsFunc(podCIDRs(n.cidr), func(cidr netip.Prefix) bool { return cidr.Contains(ip) })
 }
 
-// members returns the nodes that have a Node, by name. The machines of the others are off.
+// members returns the nodes that have a Node, sorted by name. The machines of the others are off.
 func (h *history) members() (all []*node) {
 	for _, name := range slices.Sorted(maps.Keys(h.nodes)) {
 		if n := h.nodes[name]; n.member {
@@ -49,7 +51,7 @@ func (h *history) members() (all []*node) {
 	return all
 }
 
-// conflicts reports whether another Node has a step's Pod CIDRs or IP, as it may if lines were deleted for a replay.
+// conflicts reports whether another Node has a step's Pod CIDRs or IP, as it may in a shortened file of steps.
 func (n *node) conflicts(s step) bool {
 	return slices.ContainsFunc(n.h.members(), func(other *node) bool {
 		return other != n && (other.cidr == s.CIDR || other.ip == hostIP(s.IP))
@@ -97,8 +99,10 @@ func (n *node) leave(order string) {
 	n.member = false
 }
 
-// rejoin boots the machine as a new Node. Like "kubeadm reset", it keeps all files of the agent and the plugins. With
-// How "down", the agent starts without the API server.
+// withoutAPI is a rejoin after which the agent cannot reach the API server.
+const withoutAPI = "without the API server"
+
+// rejoin boots the machine with a new Node. Like "kubeadm reset", it keeps all files of the agent and the plugins.
 func (n *node) rejoin(s step) {
 	if n.conflicts(s) {
 		return
@@ -108,7 +112,7 @@ func (n *node) rejoin(s step) {
 		n.leave(machineFirst)
 	}
 	n.register(s.CIDR, s.IP)
-	n.boot(s.How)
+	n.boot(s.How == withoutAPI)
 }
 
 const readdressScript = `
@@ -137,8 +141,8 @@ func (n *node) readdress(s step) {
 	n.h.api.patchNode(n.name, object{"status": nodeStatus(n.ip)})
 }
 
-// collectPods deletes the Pods that have no Node, as Kubernetes does after a while. It also deletes those that the last
-// release cannot cope with.
+// collectPods deletes the Pods that have no Node, as Kubernetes does after a while. On a node with the last release,
+// it also deletes the terminating Pods that list IPs from former Pod CIDRs.
 func (h *history) collectPods() {
 	h.mu.Lock()
 	defer h.mu.Unlock()
@@ -146,7 +150,7 @@ func (h *history) collectPods() {
 	for _, p := range h.pods {
 		n := p.node
 		hasFormerIPs := p.ending == stuck && len(p.reported) > 0 && !n.hasInPodCIDRs(p.reported[0])
-		excused := hasFormerIPs && n.release != 0 && n.mayHave(isolatesFormerIPs)
+		excused := hasFormerIPs && n.runsLastRelease() && n.mayHave(isolatesFormerIPs)
 
 		if !n.member || excused {
 			p.stop(forced, nil)
@@ -162,7 +166,8 @@ func (s *sandbox) judgeIPs(ips []netip.Addr) {
 	n := s.node()
 	s.stranded = slices.ContainsFunc(ips, func(ip netip.Addr) bool { return !n.hasInPodCIDRs(ip) })
 
-	// The agent then has only its former Pod CIDRs: docs/design/outages.md, "Starting during an outage".
+	// Without the API server, the agent knows only its former Pod CIDRs: docs/design/outages.md, "Starting during an
+	// outage".
 	usesCache := s.machine.lostAPI.Load() && time.Since(s.machine.booted) > cacheDelay
 
 	switch {

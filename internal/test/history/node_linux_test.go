@@ -113,7 +113,7 @@ func (h *history) addNode(name, plugin string) {
 	h.mu.Unlock()
 
 	n.register(n.number, n.number)
-	n.boot("up")
+	n.boot(false)
 }
 
 func (n *node) mac() string { return fmt.Sprintf("02:00:00:00:00:%02x", n.number) }
@@ -133,8 +133,7 @@ const bootScript = `
 	ip route add default via ` + outsideIP + `
 	ip route add default via ` + outsideIPv6
 
-// boot starts the machine, for which the API server is "down" or else up.
-func (n *node) boot(api string) {
+func (n *node) boot(apiDown bool) {
 	t := n.h.t
 	m := &machine{Node: rig.NewNode(t, n.h.underlay,
 		n.ip.String()+"/24", fmt.Sprintf("2001:db8::%d/64", n.number), fmt.Sprintf("fe80::%d/64", n.number))}
@@ -149,8 +148,8 @@ func (n *node) boot(api string) {
 
 	m.api = n.h.api.Listen(m.NS.Do)
 	n.machine.Store(m)
-	if api == "down" {
-		n.setAPI(api)
+	if apiDown {
+		n.setAPI("down")
 	}
 	if strings.HasPrefix(n.diskFault, "data") { // /run starts empty
 		n.setDisk(n.diskFault)
@@ -173,7 +172,7 @@ const shutdownScript = `
 
 func (n *node) reboot() {
 	n.shutDown()
-	n.boot("up")
+	n.boot(false)
 }
 
 // shutDown cuts the power, so no program gets to finish its work.
@@ -235,7 +234,7 @@ func (n *node) startAgent() {
 	t, m := n.h.t, n.machine.Load()
 
 	n.h.mu.Lock()
-	n.ranLastRelease = n.ranLastRelease || n.release != 0
+	n.ranLastRelease = n.ranLastRelease || n.runsLastRelease()
 	n.h.mu.Unlock()
 
 	args := slices.Concat([]string{"-ec", containerScript, "sh", n.agentProgram(), "run"}, n.h.images[n.release].flags,

@@ -7,11 +7,11 @@ import (
 
 // This file generates the steps in which Nodes come and go.
 
-// A placement has the numbers of a Node's Pod CIDRs and IP.
+// A placement has a Node's arguments for podCIDRs and hostIP.
 type placement struct{ cidr, ip int }
 
-// placements is how many Pod CIDRs and IPs there are. With so few, a node often gets those that another has had.
-const placements = 5
+// placementCount limits both arguments. With so few values, a node often gets those that another has had.
+const placementCount = 5
 
 // members returns the nodes that have a Node after the steps so far.
 func (g *generator) members() []string { return slices.Sorted(maps.Keys(g.placed)) }
@@ -30,8 +30,8 @@ func (g *generator) nodeChange(node string) []step {
 	}
 }
 
-// otherNodesChange changes one or two Nodes, but not that of the given node.
-func (g *generator) otherNodesChange(node string) (steps []step) {
+// changeOtherNodes changes one or two Nodes, but not that of the given node.
+func (g *generator) changeOtherNodes(node string) (steps []step) {
 	others := slices.DeleteFunc(slices.Clone(nodeNames), func(name string) bool { return name == node })
 	for range pick(g, 1, 2, 2) {
 		steps = append(steps, g.nodeChange(pick(g, others...))...)
@@ -39,8 +39,8 @@ func (g *generator) otherNodesChange(node string) (steps []step) {
 	return steps
 }
 
-// unseenNodeChanges changes other Nodes while an agent is frozen, down, cut off or on the other release.
-func (g *generator) unseenNodeChanges(node string) []step {
+// changeNodesDuringFault changes other Nodes while an agent is frozen, down, cut off or on the other release.
+func (g *generator) changeNodesDuringFault(node string) []step {
 	agent := func(how string) step { return step{Do: "agent", Node: node, How: how} }
 	api := func(how string) step { return step{Do: "api", Node: node, How: how} }
 	release := step{Do: "release", Node: node}
@@ -54,7 +54,7 @@ func (g *generator) unseenNodeChanges(node string) []step {
 		[2]step{release, release},
 	)
 
-	steps := append([]step{around[0]}, g.otherNodesChange(node)...)
+	steps := append([]step{around[0]}, g.changeOtherNodes(node)...)
 	steps[len(steps)-1].Pause = pick(g, 0, 1000, 3000)
 	return append(steps, around[1])
 }
@@ -73,7 +73,7 @@ func (g *generator) leave(node string) []step {
 	return steps
 }
 
-// rejoin makes a node a new Node. If it was away, it gets its pods back, so that the cluster does not run out of them.
+// rejoin gives a node a new Node. If it was away, it gets its pods back, so that the cluster does not run out of them.
 func (g *generator) rejoin(node string) []step {
 	last, member := g.placed[node]
 	if !member {
@@ -88,7 +88,7 @@ func (g *generator) rejoin(node string) []step {
 	// Without the API server, pods start only after cacheDelay, which would almost never pass by chance.
 	rejoin := step{Do: "rejoin", Node: node, CIDR: next.cidr, IP: next.ip}
 	if g.IntN(8) == 0 {
-		rejoin.How = "down"
+		rejoin.How = withoutAPI
 		rejoin.Pause = pick(g, 0, int(cacheDelay.Milliseconds())+3000)
 	}
 
@@ -123,7 +123,7 @@ func (g *generator) readdress(node string) []step {
 func (g *generator) freePlacements() (cidrs, ips []int) {
 	taken := slices.Collect(maps.Values(g.placed))
 
-	for number := 1; number <= placements; number++ {
+	for number := 1; number <= placementCount; number++ {
 		if !slices.ContainsFunc(taken, func(p placement) bool { return p.cidr == number }) {
 			cidrs = append(cidrs, number)
 		}

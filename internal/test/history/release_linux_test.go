@@ -6,36 +6,40 @@ import (
 	"github.com/cnikit/cnikit/internal/test/testenv"
 )
 
-// A releaseFault is a fault that this tree has fixed. Histories roll nodes back, so they have to excuse it there.
-type releaseFault string
+// A releaseBug is a bug that this tree has fixed. Histories have to tolerate it on a node that they have rolled back.
+type releaseBug string
 
 const (
-	acceptsFormerConflist releaseFault = "an ADD with the conflist of the former Node succeeds"
-	guardsTooLate         releaseFault = "after a rejoin, WireGuard gets its peers before it guards the former Pod CIDRs"
-	isolatesFormerIPs     releaseFault = "a terminating Pod keeps its IPs after its node has rejoined with other Pod CIDRs"
-	keepsSavedPods        releaseFault = "policy-pods.json keeps the pods that were deleted while the disk failed"
+	acceptsFormerConflist releaseBug = "an ADD with the conflist of the former Node succeeds"
+	guardsTooLate         releaseBug = "after a rejoin, WireGuard gets its peers before it guards the former Pod CIDRs"
+	isolatesFormerIPs     releaseBug = "after a rejoin, the agent isolates a terminating Pod's former IPs"
+	keepsSavedPods        releaseBug = "policy-pods.json keeps the pods that were deleted while the disk failed"
 )
 
-// faultyReleases names the release that has each fault.
-var faultyReleases = map[releaseFault]string{
+// buggyReleases names the release that has each bug.
+var buggyReleases = map[releaseBug]string{
 	acceptsFormerConflist: "f2c4f93722",
 	guardsTooLate:         "f2c4f93722",
 	isolatesFormerIPs:     "f2c4f93722",
 	keepsSavedPods:        "f2c4f93722",
 }
 
-// An excuse that outlived its release would hide the same fault in the next one. This test needs no root and no soak.
+// An excuse that outlived its release would hide the same bug in the next one. CI runs this test for each change.
 func TestExcusesAreForTheLastRelease(t *testing.T) {
+	testenv.Long(t) // it needs a clone, which "go test ./..." does not
 	last := testenv.LastRelease(t)
 
-	for fault, release := range faultyReleases {
+	for bug, release := range buggyReleases {
 		if release != last {
-			t.Errorf("%q is a fault of %s, but histories now roll back to %s; delete its excuse", fault, release, last)
+			t.Errorf("%q is a bug of %s, but histories now roll back to %s; "+
+				"delete its constant in this file, and the excuse that uses it", bug, release, last)
 		}
 	}
 }
 
-// mayHave reports whether a fault of the last release is excused on the node. It needs history.mu.
-func (n *node) mayHave(fault releaseFault) bool {
-	return n.ranLastRelease && faultyReleases[fault] == n.h.images[1].release
+func (n *node) runsLastRelease() bool { return n.release != 0 }
+
+// mayHave reports whether a bug of the last release is excused on the node. It needs history.mu.
+func (n *node) mayHave(bug releaseBug) bool {
+	return n.ranLastRelease && buggyReleases[bug] == n.h.images[1].release
 }

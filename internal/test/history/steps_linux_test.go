@@ -111,14 +111,14 @@ func generate(seed int) []step {
 
 func (g *generator) episode() (steps []step) {
 	g.sick = pick(g, g.members()...)
-	rejoinAt, unseenAt := g.IntN(stepsPerEpisode/2), g.IntN(2*stepsPerEpisode)
+	rejoinAt, changeAt := g.IntN(stepsPerEpisode/2), g.IntN(2*stepsPerEpisode)
 
 	for i := range stepsPerEpisode {
 		if i == rejoinAt {
 			steps = append(steps, g.rejoinAll()...)
 		}
-		if i == unseenAt {
-			steps = append(steps, g.unseenNodeChanges(g.node())...)
+		if i == changeAt {
+			steps = append(steps, g.changeNodesDuringFault(g.node())...)
 		}
 		if g.IntN(30) == 0 {
 			steps = append(steps, g.nodeChange(g.node())...)
@@ -161,7 +161,7 @@ func (g *generator) missedChanges(node string) []step {
 		{Do: "team", Name: pick(g, namespaces...), How: pick(g, teams...), Pause: pick(g, 0, 1000)},
 	}
 	if g.IntN(3) > 0 {
-		steps = append(steps, g.otherNodesChange(node)...)
+		steps = append(steps, g.changeOtherNodes(node)...)
 	}
 	return append(steps, step{Do: "api", Node: node, How: "expire"})
 }
