@@ -75,11 +75,19 @@ func (n *node) register(cidr, ip int) {
 	n.h.api.patchNode(n.name, object{"spec": object{"podCIDRs": podCIDRs(cidr)}})
 }
 
+func (n *node) deregister() {
+	n.h.mu.Lock()
+	defer n.h.mu.Unlock()
+
+	n.member = false
+	n.h.api.Delete("nodes", n.name)
+}
+
 // leave deletes the Node and stops its machine. Its Pods stay, with their IPs, until a step deletes them or the
 // cluster heals. If the machine joins again before that, they get new sandboxes.
 func (n *node) leave(order string) {
 	if order == nodeFirst {
-		n.h.api.Delete("nodes", n.name)
+		n.deregister()
 		wait.Sleep(n.h.ctx, time.Second)
 	}
 
@@ -92,11 +100,7 @@ func (n *node) leave(order string) {
 	n.h.mu.Unlock()
 
 	n.shutDown()
-	n.h.api.Delete("nodes", n.name)
-
-	n.h.mu.Lock()
-	defer n.h.mu.Unlock()
-	n.member = false
+	n.deregister()
 }
 
 // withoutAPI is a rejoin after which the agent cannot reach the API server.
@@ -172,6 +176,8 @@ func (s *sandbox) judgeIPs(ips []netip.Addr) {
 
 	switch {
 	case !s.stranded:
+	case n.newcomer && !n.member: // the last known values stay: docs/design/overlay.md, "When the source loses a value"
+		s.h.counts["stranded pods excused by a deleted Node"]++
 	case n.newcomer && usesCache:
 		s.h.counts["stranded pods excused by an outage"]++
 	case n.newcomer && n.mayHave(acceptsFormerConflist):
