@@ -182,6 +182,9 @@ func (g *guard) missing(elements []guarded) (missing []guarded) {
 	return missing
 }
 
+// perTransaction is the size of the engine's batches. A user namespace limits the size of a transaction.
+const perTransaction = 1024
+
 // addEarly adds elements ahead of the guard's phase.
 func (g *guard) addEarly(elements []guarded) error {
 	err := g.withTable(func(table *nft.Conn) error {
@@ -193,8 +196,11 @@ func (g *guard) addEarly(elements []guarded) error {
 		if err := g.read(table); err != nil {
 			return err
 		}
-		if missing := g.missing(elements); len(missing) > 0 {
-			return g.add(table.Batch(), missing)
+
+		for chunk := range slices.Chunk(g.missing(elements), perTransaction) {
+			if err := g.add(table.Batch(), slices.Concat(chunk, g.missingOwn())); err != nil { // see write
+				return err
+			}
 		}
 		return nil
 	})
