@@ -53,6 +53,7 @@ type localPods struct {
 	records records
 	byLink  map[string]*localPod
 	running map[string]int // by name, the indexes of the links that had a carrier at the last refresh
+	saved   []byte         // the content at the last successful save; nil: the file is in an unknown state
 }
 
 // localPodsFile is the format in which [localPods] are saved.
@@ -81,21 +82,19 @@ func (l *localPods) load() {
 	}
 }
 
-// save writes the pods to the file unless it has them. It compares with the file itself, because a failed write may
-// have removed it or left it outdated. It needs no fsync, because pods do not survive a reboot.
+// save writes the pods to the file unless it has them. It needs no fsync, because pods do not survive a reboot.
 func (l *localPods) save() error {
 	content, err := json.Marshal(localPodsFile{Version: 1, Pods: l.byLink})
 	if err != nil {
 		return err
 	}
-
-	path := localPodsPath(l.config)
-	stored, err := os.ReadFile(path)
-	nothingToStore := errors.Is(err, fs.ErrNotExist) && len(l.byLink) == 0
-	if nothingToStore || bytes.Equal(content, stored) {
+	if l.isSaved(content) {
+		l.saved = content
 		return nil
 	}
 
+	path := localPodsPath(l.config)
+	l.saved = nil
 	err = os.WriteFile(path+stagedSuffix, content, 0o600)
 	if err == nil {
 		err = os.Rename(path+stagedSuffix, path)
@@ -105,7 +104,21 @@ func (l *localPods) save() error {
 		_ = os.Remove(path) // it is outdated
 		return fmt.Errorf("store the isolated pods: %w", disk.HideTemporary(path, err))
 	}
+
+	l.saved = content
 	return nil
+}
+
+// isSaved reports whether the file has this content. It reads the file only at first and after a failed write, which
+// may have removed it or left it outdated.
+func (l *localPods) isSaved(content []byte) bool {
+	if l.saved != nil {
+		return bytes.Equal(content, l.saved)
+	}
+
+	stored, err := os.ReadFile(localPodsPath(l.config))
+	nothingToStore := errors.Is(err, fs.ErrNotExist) && len(l.byLink) == 0
+	return nothingToStore || bytes.Equal(content, stored)
 }
 
 // refresh finds the current pods. A record counts only while its link exists, because the DEL may never come.
