@@ -42,8 +42,9 @@ func withoutBinDir(cmd *exec.Cmd) error {
 }
 
 // The nodes have no plugins, and the agents get no flag but -kubeconfig.
+//
+// The test is not parallel: on a shared emulated CPU, hashing the agent's executable exceeds the timeout of a store.
 func TestThePrintedAgentStartsPods(t *testing.T) {
-	t.Parallel()
 	program := printedAgent(t)
 	cnitest.Need(t, "vxlan", "nft_fib")
 	testenv.BridgeNetfilter(t)
