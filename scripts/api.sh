@@ -1,5 +1,6 @@
 #!/usr/bin/env bash
-# Checks that importers of these releases still build, also if they import packages under examples.
+# Checks that a program which follows the manual of these releases still builds, unless the changelog has an upgrade step
+# for the name that breaks it. Names that the manual never showed may change.
 #
 #	scripts/api.sh RELEASE...
 set -euo pipefail
@@ -40,10 +41,12 @@ for release; do
 	# It exits with status 0 even if it finds a break.
 	changes=$("$work/apidiff" -m -incompatible "$cache/$commit.api" "$work/head.api" 2>&1)
 	changes=$(grep -vF -e 'Ignoring internal package' -f "$cache/$commit.ignored" <<<"$changes" || true)
-	if [ -z "$changes" ]; then
-		echo "compatible with the API of $release"
+	breaks=$(scripts/breaks.sh "$commit" <<<"$changes")
+	if [ -z "$breaks" ]; then
+		echo "compatible with the API that the manual of $release shows"
 	else
-		printf 'incompatible with the API of %s:\n%s\n' "$release" "$changes"
+		printf 'incompatible with the API that the manual of %s shows:\n%s\n' "$release" "$breaks"
+		echo 'keep these names, or give each a step under "Upgrade steps" in CHANGELOG.md'
 		status=1
 	fi
 done
