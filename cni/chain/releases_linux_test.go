@@ -33,7 +33,7 @@ func TestRecordsOfReleases(t *testing.T) {
 	testenv.Long(t)
 	testenv.Root(t)
 	last := testenv.LastRelease(t)
-	for _, commit := range testenv.Releases(t)[1:] { // the first has no run-network
+	for _, commit := range testenv.StateWriters(t)[1:] { // the first has no run-network
 		t.Run(commit, func(t *testing.T) {
 			if commit != last {
 				testenv.Soak(t, "cni")

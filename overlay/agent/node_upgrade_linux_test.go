@@ -64,7 +64,7 @@ func TestAnUpgradeWritesOnlyTheChangedPlugin(t *testing.T) {
 func TestReleasesTakeOverFromEachOther(t *testing.T) {
 	long(t)
 	last := testenv.LastRelease(t)
-	for _, commit := range testenv.Releases(t) {
+	for _, commit := range testenv.StateWriters(t) {
 		t.Run(commit, func(t *testing.T) {
 			if commit != last {
 				testenv.Soak(t, "agent")

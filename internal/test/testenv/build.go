@@ -81,7 +81,18 @@ func Releases(t testing.TB) []string {
 	return strings.Fields(string(out))
 }
 
-// LastRelease returns the last of the [Releases]. Tests of the others belong in [Soak], because each is compiled anew.
+// StateWriters returns the commits whose stored state must still open, oldest first: those that introduced a format, and
+// then the [Releases]. Tests of all but the last belong in [Soak], because each is compiled anew.
+func StateWriters(t testing.TB) []string {
+	t.Helper()
+	unreleased := []string{
+		"e52adee288", "515930f15a", "4992cb1f42", "891295216a", "11ec3462ba", "7395ffa00e", "6379f573ef", "058b865b2b",
+		"f2c4f93722",
+	}
+	return append(unreleased, Releases(t)...)
+}
+
+// LastRelease returns the last of the [Releases].
 func LastRelease(t testing.TB) string {
 	t.Helper()
 	all := Releases(t)
