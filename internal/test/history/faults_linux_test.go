@@ -73,12 +73,13 @@ func (n *node) setAPI(state string) {
 	}
 }
 
-const flushRules, flushRoutes = "flush rules", "flush routes"
+const flushRules, flushRoutes, reloadFirewall = "flush rules", "flush routes", "reload firewall"
 
 // damages are what other programs do to a node.
 var damages = map[string]string{
 	flushRules:          "nft flush ruleset",
 	flushRoutes:         "ip route flush root 10.244.0.0/16; ip -6 route flush root fd00::/24",
+	reloadFirewall:      "", // only closed nodes have one
 	"delete tunnel":     "ip link del cnikit.5000 || ip link del cnikit.wg",
 	"delete bridge":     "ip link del cni0",
 	"bridge down":       "ip link set cni0 down",
@@ -100,6 +101,9 @@ func (n *node) damage(name string) {
 	n.h.mu.Unlock()
 
 	_, _ = m.shell(damages[name]) // the node may have no such link
+	if name == flushRules || name == reloadFirewall {
+		n.loadFirewall()
+	}
 }
 
 // repairTime is how long a running agent may take to undo a flush. It needs half a second on an idle machine.

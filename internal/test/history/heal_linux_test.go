@@ -165,10 +165,10 @@ func (h *history) failedChecks() (wrong []string) {
 }
 
 // stateScript prints a node's links, routes and files, and then its rules. It leaves out the index of the leases, which
-// is only a cache, the position at which the search for a free IP continues, and the files that match its argument.
+// is only a cache, and the position at which the search for a free IP continues.
 const stateScript = `
 	ip -o link; ip route; ip -6 route
-	find /run/cnikit /var/lib/cni -name .cnikit -prune -o -name 'last_reserved_ip*' -o -name "$1" -o \
+	find /run/cnikit /var/lib/cni -name .cnikit -prune -o -name 'last_reserved_ip*' -o \
 		-print -type f -exec cat {} \; -exec echo \;
 	echo ` + rulesFollow + `
 	nft list ruleset`
@@ -188,7 +188,7 @@ var (
 func (h *history) leftovers() (wrong []string) {
 	for _, n := range h.members() {
 		m := n.machine.Load()
-		text, err := m.shell(stateScript, n.excusedFiles())
+		text, err := m.shell(stateScript)
 		if err != nil {
 			return []string{fmt.Sprintf("read the state of %s: %v\n%s", n.name, err, text)}
 		}
@@ -210,17 +210,6 @@ func (h *history) leftovers() (wrong []string) {
 		wrong = append(wrong, found...)
 	}
 	return wrong
-}
-
-// excusedFiles returns a pattern for the names of files that may be outdated, or "".
-func (n *node) excusedFiles() string {
-	n.h.mu.Lock()
-	defer n.h.mu.Unlock()
-
-	if n.runsLastRelease() && n.mayHave(keepsSavedPods) { // after an upgrade, this tree must correct the file
-		return "policy-pods.json*"
-	}
-	return ""
 }
 
 // expectedTraces returns the names and IPs of a node's own pods, and the IPs that its rules may have as peers.

@@ -94,7 +94,7 @@ type history struct {
 func newHistory(t *testing.T, images [2]image) *history {
 	testenv.Kernel(t, testenv.VXLAN, testenv.IFB)
 	testenv.BridgeNetfilter(t)
-	for _, tool := range []string{"bridge", "ip", "nft", "nsenter", "setpriv", "strace"} {
+	for _, tool := range []string{"bridge", "ip", "iptables-nft-restore", "nft", "nsenter", "setpriv", "strace"} {
 		testenv.Tool(t, tool)
 	}
 
@@ -138,11 +138,9 @@ func (h *history) play(s step) {
 
 	switch s.Do {
 	case "backend": // before the nodes join
-		if s.How == "wireguard" {
-			h.useWireGuard()
-		}
+		h.useBackend(s.How)
 	case "join":
-		h.addNode(s.Node, s.How)
+		h.addNode(s)
 	case "leave":
 		n.leave(s.How)
 	case "rejoin":
@@ -196,10 +194,20 @@ func (h *history) changeWorkload(s step) {
 	}
 }
 
-func (h *history) useWireGuard() {
-	h.wireGuard = true
-	h.backendFlags = []string{"-backend=wireguard", "-advertise", "-wireguard-pod-ranges=10.244.0.0/16,fd00::/24"}
-	if testenv.Probe(testenv.WireGuard) != nil {
+// These are the ways in which the nodes are connected.
+const vxlan, vxlanWithRanges, wireGuard = "vxlan", "vxlan with pod ranges", "wireguard"
+
+func (h *history) useBackend(backend string) {
+	if backend == vxlan {
+		return
+	}
+
+	h.wireGuard = backend == wireGuard
+	h.backendFlags = []string{"-wireguard-pod-ranges=10.244.0.0/16,fd00::/24"}
+	if h.wireGuard {
+		h.backendFlags = append(h.backendFlags, "-backend=wireguard", "-advertise")
+	}
+	if h.wireGuard && testenv.Probe(testenv.WireGuard) != nil {
 		h.backendFlags = append(h.backendFlags, "-wireguard-userspace", testenv.WireGuardGo(h.t))
 	}
 	h.watchUnderlay()

@@ -145,18 +145,13 @@ func (n *node) readdress(s step) {
 	n.h.api.patchNode(n.name, object{"status": nodeStatus(n.ip)})
 }
 
-// collectPods deletes the Pods that have no Node, as Kubernetes does after a while. On a node with the last release,
-// it also deletes the terminating Pods that list IPs from former Pod CIDRs.
+// collectPods deletes the Pods that have no Node, as Kubernetes does after a while.
 func (h *history) collectPods() {
 	h.mu.Lock()
 	defer h.mu.Unlock()
 
 	for _, p := range h.pods {
-		n := p.node
-		hasFormerIPs := p.ending == stuck && len(p.reported) > 0 && !n.hasInPodCIDRs(p.reported[0])
-		excused := hasFormerIPs && n.runsLastRelease() && n.mayHave(isolatesFormerIPs)
-
-		if !n.member || excused {
+		if !p.node.member {
 			p.stop(forced, nil)
 		}
 	}
@@ -180,8 +175,6 @@ func (s *sandbox) judgeIPs(ips []netip.Addr) {
 		s.h.counts["stranded pods excused by a deleted Node"]++
 	case n.newcomer && usesCache:
 		s.h.counts["stranded pods excused by an outage"]++
-	case n.newcomer && n.mayHave(acceptsFormerConflist):
-		s.h.counts["stranded pods excused by the last release"]++
 	default:
 		s.h.fail("stranded: %s got %v, but its Node has %v", s, ips, podCIDRs(n.cidr))
 	}

@@ -72,6 +72,7 @@ type node struct {
 	name    string
 	number  int
 	plugin  string
+	closed  bool   // see firewallScript
 	dir     string // has its /etc, /opt and /var/lib
 	cache   string // of its container runtime
 	machine atomic.Pointer[machine]
@@ -104,12 +105,12 @@ type machine struct {
 	agentRuns bool
 }
 
-func (h *history) addNode(name, plugin string) {
-	n := &node{h: h, name: name, plugin: plugin, dir: testenv.RealTempDir(h.t), cache: h.t.TempDir()}
+func (h *history) addNode(s step) {
+	n := &node{h: h, name: s.Node, plugin: s.How, closed: s.Closed, dir: testenv.RealTempDir(h.t), cache: h.t.TempDir()}
 	n.number = len(h.nodes) + 1
 
 	h.mu.Lock()
-	h.nodes[name] = n
+	h.nodes[n.name] = n
 	h.mu.Unlock()
 
 	n.register(n.number, n.number)
@@ -148,6 +149,7 @@ func (n *node) boot(apiDown bool) {
 
 	m.api = n.h.api.Listen(m.NS.Do)
 	n.machine.Store(m)
+	n.loadFirewall()
 	if apiDown {
 		n.setAPI("down")
 	}

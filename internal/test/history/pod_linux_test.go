@@ -22,6 +22,7 @@ type podSpec struct {
 	App       string `json:"app"`
 	HostPort  bool   `json:"hostPort,omitempty"`
 	Limited   bool   `json:"limited,omitempty"` // in bandwidth
+	Greedy    bool   `json:"greedy,omitempty"`  // it claims its neighbors' addresses
 
 	// Hook is a postStart hook that never ends. The kubelet then reports no IPs, so the agent has to publish them.
 	Hook bool `json:"hook,omitempty"`
@@ -36,7 +37,10 @@ const (
 	lostDEL  = "lost DEL"
 )
 
-const binDir = "/opt/cni/bin"
+const (
+	binDir        = "/opt/cni/bin"
+	firstHostPort = 8000
+)
 
 // A pod is a Pod, and what its kubelet knows about it. Unless they say otherwise, its methods need history.mu.
 type pod struct {
@@ -61,7 +65,7 @@ func (p *pod) exists() bool { return !p.done && p.node.member }
 
 func (p *pod) hostPort() int {
 	number, _ := strconv.Atoi(p.name[1:])
-	return 8000 + number
+	return firstHostPort + number
 }
 
 // podNamed returns the latest pod with a name, or nil.

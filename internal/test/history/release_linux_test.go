@@ -10,18 +10,18 @@ import (
 type releaseBug string
 
 const (
-	acceptsFormerConflist releaseBug = "an ADD with the conflist of the former Node succeeds"
-	guardsTooLate         releaseBug = "after a rejoin, WireGuard gets its peers before it guards the former Pod CIDRs"
-	isolatesFormerIPs     releaseBug = "after a rejoin, the agent isolates a terminating Pod's former IPs"
-	keepsSavedPods        releaseBug = "policy-pods.json keeps the pods that were deleted while the disk failed"
+	sharesBridge     releaseBug = "a pod on the bridge can get the frames for its neighbors"
+	opensClosedHost  releaseBug = "acceptForward lets strangers through a firewall that denies by default"
+	trustsForgedPods releaseBug = "with WireGuard, a host without a key passes for a pod"
+	ignoresRanges    releaseBug = "with VXLAN, packets for unknown pods in the pod ranges take the default route"
 )
 
 // buggyReleases names the release that has each bug.
 var buggyReleases = map[releaseBug]string{
-	acceptsFormerConflist: "f2c4f93722",
-	guardsTooLate:         "f2c4f93722",
-	isolatesFormerIPs:     "f2c4f93722",
-	keepsSavedPods:        "f2c4f93722",
+	sharesBridge:     "4af5da6f7d",
+	opensClosedHost:  "4af5da6f7d",
+	trustsForgedPods: "4af5da6f7d",
+	ignoresRanges:    "4af5da6f7d",
 }
 
 // An excuse that outlived its release would hide the same bug in the next one. CI runs this test for each change.

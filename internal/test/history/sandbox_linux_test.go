@@ -6,6 +6,7 @@ import (
 	"io"
 	"net"
 	"net/netip"
+	"os"
 	"slices"
 	"time"
 
@@ -33,6 +34,8 @@ type sandbox struct {
 	stranded bool // its IPs are from former Pod CIDRs of its node
 
 	clients []*net.UDPConn // one for each IP; nil unless the sandbox runs
+	tap     *os.File
+	mac     net.HardwareAddr
 	sockets []io.Closer
 }
 
@@ -80,12 +83,10 @@ func (s *sandbox) start(ips []netip.Addr) {
 	}
 
 	s.ips, s.started = ips, time.Now()
-	for _, family := range []string{"4", "6"}[:len(ips)] {
-		if err := s.ns.Do(func() error { return s.listen(family) }); err != nil {
-			s.h.fail("open the sockets of %s: %v", s, err)
-			s.stop()
-			return
-		}
+	if err := s.ns.Do(s.openSockets); err != nil {
+		s.h.fail("open the sockets of %s: %v", s, err)
+		s.stop()
+		return
 	}
 
 	for _, f := range s.h.flows() {
@@ -93,6 +94,23 @@ func (s *sandbox) start(ips []netip.Addr) {
 			f.send()
 		}
 	}
+}
+
+func (s *sandbox) openSockets() (err error) {
+	if s.tap, s.mac, err = openTap(); err != nil {
+		return err
+	}
+	s.sockets = append(s.sockets, s.tap)
+	if s.pod != nil {
+		s.h.running.Go(func() { s.h.eavesdrop(s) })
+	}
+
+	for _, family := range []string{"4", "6"}[:len(s.ips)] {
+		if err := s.listen(family); err != nil {
+			return err
+		}
+	}
+	return nil
 }
 
 func (s *sandbox) listen(family string) error {

@@ -20,8 +20,9 @@ type step struct {
 	Node   string     `json:"node,omitempty"`
 	Name   string     `json:"name,omitempty"` // of a pod or namespace
 	How    string     `json:"how,omitempty"`
-	CIDR   int        `json:"cidr,omitempty"` // see podCIDRs
-	IP     int        `json:"ip,omitempty"`   // see hostIP
+	CIDR   int        `json:"cidr,omitempty"`   // see podCIDRs
+	IP     int        `json:"ip,omitempty"`     // see hostIP
+	Closed bool       `json:"closed,omitempty"` // the node's firewall denies by default
 	Pod    podSpec    `json:"pod,omitzero"`
 	Policy policy     `json:"policy,omitzero"`
 	Hit    *pluginHit `json:"hit,omitempty"`
@@ -79,16 +80,13 @@ func generate(seed int) []step {
 		g.placed[node] = placement{cidr: i + 1, ip: i + 1}
 	}
 
-	backend := "vxlan"
-	if seed%3 == 0 {
-		backend = "wireguard"
-	}
+	backend := []string{wireGuard, vxlan, vxlanWithRanges}[seed%3]
 
 	steps := []step{
 		{Do: "backend", How: backend},
-		{Do: "join", Node: "a", How: "bridge"},
-		{Do: "join", Node: "b", How: "ptp"},
-		{Do: "join", Node: "c", How: pick(g, "bridge", "ptp")},
+		{Do: "join", Node: "a", How: "bridge", Closed: g.IntN(3) == 0},
+		{Do: "join", Node: "b", How: "ptp", Closed: g.IntN(3) == 0},
+		{Do: "join", Node: "c", How: pick(g, "bridge", "ptp"), Closed: g.IntN(3) == 0},
 		{Do: "heal"},
 	}
 
@@ -248,7 +246,7 @@ func (g *generator) podsOn(node string, namespaces ...string) (names []string) {
 func (g *generator) start(name, node, namespace string) step {
 	g.starts[name] = step{Do: "start", Name: name, Node: node, Pod: podSpec{
 		Namespace: namespace, App: pick(g, apps...), HostPort: g.IntN(2) == 0, Limited: g.IntN(3) == 0,
-		Hook: g.IntN(5) == 0,
+		Hook: g.IntN(5) == 0, Greedy: g.IntN(3) == 0,
 	}}
 	return g.starts[name]
 }

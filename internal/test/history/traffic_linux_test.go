@@ -109,6 +109,8 @@ func (h *history) chatter() {
 		for _, f := range slices.Concat(h.flows(), h.flowsToVanished()) {
 			f.send()
 		}
+		h.claimNeighbors()
+		h.intrude()
 		h.mu.Unlock()
 	}
 }
@@ -129,21 +131,30 @@ func (h *history) receive(s *sandbox, socket *net.UDPConn) {
 		}
 
 		h.mu.Lock()
-		f, sent := h.parse(buffer[:size])
-		if f.from.pod != nil && !slices.Contains(s.ips, f.to.ips[f.family]) {
-			h.fail("misdelivered: %s got a packet %s", s, f)
-		}
-		f.to = s // the IP or the host port may have led it to another pod
-
-		// An older datagram was for the IP's previous owner, and has waited for a neighbor after passing the rules:
-		// docs/design/policy.md, "Limits".
-		if sent.After(s.started) {
-			h.arrivals[f] = arrival{sent, source.Addr()}
-			h.counts["packets"]++
-			h.judge(f, egress, f.from, f.to, sent)
-			h.judge(f, ingress, f.to, f.from, sent)
+		if datagram := buffer[:size]; bytes.HasPrefix(datagram, []byte(strangerMarker)) {
+			h.judgeStranger(s, source.Addr(), datagram)
+		} else {
+			h.judgeArrival(s, source.Addr(), datagram)
 		}
 		h.mu.Unlock()
+	}
+}
+
+func (h *history) judgeArrival(s *sandbox, source netip.Addr, datagram []byte) {
+	f, sent := h.parse(datagram)
+	if f.from.pod != nil && !slices.Contains(s.ips, f.to.ips[f.family]) {
+		h.fail("misdelivered: %s got a packet %s", s, f)
+	}
+	f.to = s // the IP or the host port may have led it to another pod
+
+	// An older datagram was for the IP's previous owner, and has waited for a neighbor after passing the rules:
+	// docs/design/policy.md, "Limits".
+	if sent.After(s.started) {
+		h.arrivals[f] = arrival{sent, source}
+		h.counts["packets"]++
+		h.judge(f, egress, f.from, f.to, sent)
+		h.judge(f, ingress, f.to, f.from, sent)
+		h.judgeHostPort(f, sent)
 	}
 }
 
@@ -162,7 +173,7 @@ func (h *history) judge(f flow, way direction, end, other *sandbox, sent time.Ti
 	h.fail("leak: the %s rules on %s passed a packet %s, sent %v ago", way, n.name, f, time.Since(sent))
 }
 
-// watchUnderlay fails the test if it can read a datagram between pods.
+// watchUnderlay fails the test if a datagram between pods crosses it outside the tunnel.
 func (h *history) watchUnderlay() {
 	var fd int
 	h.wire.In(func() (err error) {
@@ -180,15 +191,29 @@ func (h *history) watchUnderlay() {
 	h.running.Go(func() {
 		frame := make([]byte, 1<<16)
 		for size, err := tap.Read(frame); err == nil; size, err = tap.Read(frame) {
-			if at := bytes.Index(frame[:size], []byte(marker)); at >= 0 {
-				h.judgeUnencrypted(frame[6:12], frame[at:size])
+			if datagram := h.outsideTunnel(frame[:size]); datagram != nil {
+				h.judgeOutsideTunnel(frame[6:12], datagram)
 			}
 		}
 	})
 }
 
-// judgeUnencrypted finds the node by its MAC address, because a node that gets a packet could also send it out again.
-func (h *history) judgeUnencrypted(source net.HardwareAddr, datagram []byte) {
+// outsideTunnel returns the datagram in a frame of the underlay, unless the tunnel carries it.
+func (h *history) outsideTunnel(frame []byte) []byte {
+	at := bytes.Index(frame, []byte(marker))
+	if at < 0 {
+		return nil
+	}
+
+	_, payload := udpIn(frame)
+	if !h.wireGuard && !bytes.HasPrefix(payload, []byte(marker)) {
+		return nil
+	}
+	return frame[at:]
+}
+
+// judgeOutsideTunnel finds the node by its MAC address, because a node that gets a packet could also send it out again.
+func (h *history) judgeOutsideTunnel(source net.HardwareAddr, datagram []byte) {
 	h.mu.Lock()
 	defer h.mu.Unlock()
 
@@ -209,13 +234,13 @@ func (h *history) judgeUnencrypted(source net.HardwareAddr, datagram []byte) {
 			return
 		}
 
-		passedOn := n != f.from.node() && !n.hasInPodCIDRs(f.to.ips[f.family])
-		if passedOn && n.newcomer && n.mayHave(guardsTooLate) {
-			h.counts["unencrypted frames excused by the last release"]++
+		// VXLAN has only the routes.
+		if !h.wireGuard && (n.noRoutes.covers(sent) || n.mayHave(ignoresRanges)) {
+			h.counts["frames outside VXLAN excused"]++
 			return
 		}
 	}
-	h.fail("unencrypted: %s sent a packet %s on the underlay", source, f)
+	h.fail("outside the tunnel: %s sent a packet %s on the underlay", source, f)
 }
 
 // A probe is an attempt to open a TCP connection.
@@ -249,6 +274,10 @@ func (h *history) compareTraffic() (wrong []string) {
 	defer h.mu.Unlock()
 	for _, p := range probes {
 		want := h.model.allowsNow(p.from.identities(p.family).now(), p.to.identities(p.family).now(), p.port)
+		if !p.passesFirewall() {
+			n := p.to.node()
+			want = want && n.runsLastRelease() && n.mayHave(opensClosedHost)
+		}
 		h.counts[fmt.Sprint("probes allowed=", want)]++
 
 		_, err := unix.Getpeername(p.fd)

@@ -1,0 +1,70 @@
+package history
+
+import (
+	"bytes"
+	"slices"
+	"time"
+
+	"golang.org/x/sys/unix"
+)
+
+// This file has the pods that try to get their neighbors' traffic.
+
+// claimNeighbors makes each greedy pod claim the gateway's IPs, and the IPs and MAC addresses of the other pods on its
+// node. It pauses while a node may be unprotected, because a successful claim outlasts the repair. It needs history.mu.
+func (h *history) claimNeighbors() {
+	running := h.runningSandboxes()
+
+	for _, s := range running {
+		n := s.node()
+		if n == nil || !s.pod.Greedy || !n.separatesPods(time.Now()) {
+			continue
+		}
+		h.counts["claims"]++
+
+		for _, cidr := range podCIDRs(n.cidr) {
+			inject(s.tap, announcement(s.mac, cidr.Addr().Next()))
+		}
+
+		for _, other := range running {
+			if other == s || other.node() != n {
+				continue
+			}
+
+			inject(s.tap, ethernet(other.mac, broadcast, unix.ETH_P_802_EX1, make([]byte, 50)))
+			for _, ip := range other.ips {
+				inject(s.tap, announcement(s.mac, ip))
+			}
+		}
+	}
+}
+
+// separatesPods reports whether a node had to keep each pod's traffic from the others at a time. It needs history.mu.
+func (n *node) separatesPods(at time.Time) bool {
+	// After a flush, pods are unprotected until the agent repairs it: docs/design/policy.md, "New pods and failures".
+	return !n.noRules.covers(at) && !n.mayHave(sharesBridge)
+}
+
+// eavesdrop fails the test if a pod's link gets a datagram for an IP that is not the pod's, until the sandbox stops.
+func (h *history) eavesdrop(s *sandbox) {
+	frame := make([]byte, 2000)
+	for {
+		size, err := s.tap.Read(frame)
+		if err != nil {
+			return
+		}
+
+		to, payload := udpIn(frame[:size])
+		if !bytes.HasPrefix(payload, []byte(marker)) || slices.Contains(s.ips, to) {
+			continue
+		}
+
+		h.mu.Lock()
+		if f, sent := h.parse(payload); s.node().separatesPods(sent) {
+			h.fail("overheard: %s with %s got a frame for % x with a packet %s", s, s.mac, frame[:6], f)
+		} else {
+			h.counts["overheard packets excused"]++
+		}
+		h.mu.Unlock()
+	}
+}
