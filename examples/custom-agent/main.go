@@ -27,7 +27,6 @@ func main() {
 		Network:     "routed",
 		Backend:     gateways.New(), // all nodes must be on one link
 		Plugins:     plugins.All(),
-		Conflist:    agent.Conflist{Plugin: "ptp"},
 		Executables: agent.Executables{Dir: "/opt/cni/bin"},
 		Features: []agent.Feature{
 			cluster.Feature(),

@@ -75,9 +75,12 @@ type Conflist struct {
 	Dir  string // -conf-dir; default /etc/cni/net.d
 	Name string // -conflist; default 10-NETWORK.conflist
 
-	// Plugin is -plugin: "bridge" (the default) for cnikit-bridge, or "ptp" for cnikit-ptp, each with cnikit-ipam
-	// and cnikit-portmap. "auto" keeps the node's plugin, and gives a new node bridge. A node that lacks br_netfilter
-	// and has no pods gets ptp instead, even if it had the bridge. A template replaces this choice.
+	// Plugin is -plugin: "bridge" for cnikit-bridge, or "ptp" for cnikit-ptp, each with cnikit-ipam and cnikit-portmap.
+	// A template replaces this choice.
+	//
+	// The default, "auto", keeps the node's plugin, and gives a new node bridge. A node that lacks br_netfilter and has
+	// no pods gets ptp instead, even if it had the bridge; with a topology file, it leaves the bridge only if "auto" is
+	// set explicitly. A program that has only one of the two plugins always gets that one.
 	Plugin string
 	Bridge string // -bridge; default cni0
 
@@ -112,7 +115,7 @@ func (c Config) withDefaults() Config {
 	c.StatusFile = cmp.Or(c.StatusFile, "/run/"+c.Network+"/status.json")
 	c.Conflist.Dir = cmp.Or(c.Conflist.Dir, "/etc/cni/net.d")
 	c.Conflist.Name = cmp.Or(c.Conflist.Name, "10-"+c.Network+".conflist")
-	c.Conflist.Plugin = cmp.Or(c.Conflist.Plugin, "bridge")
+	c.Conflist.Plugin = cmp.Or(c.Conflist.Plugin, "auto")
 	c.Conflist.Bridge = cmp.Or(c.Conflist.Bridge, "cni0")
 	c.Filter.KeepSource = slices.Clone(c.Filter.KeepSource) // -keep-source appends to it
 	return c

@@ -91,7 +91,8 @@ func (o *options) nameFlags(f *flag.FlagSet) {
 		f.StringVar(&c.Plugin, "plugin", c.Plugin, "`kind` of plugin in the default conflist: bridge, "+
 			"ptp (a route per pod), or auto; "+
 			"auto picks bridge on a new node whose kernel has br_netfilter and the bridge family of nftables, "+
-			"otherwise ptp; a node keeps its plugin, but leaves the bridge if it has neither br_netfilter nor pods")
+			"otherwise ptp; a node keeps its plugin, but leaves the bridge if it has neither br_netfilter nor pods; "+
+			"with a -topology file, an existing bridge stays unless you pass this flag")
 	}
 }
 
@@ -124,7 +125,7 @@ func (o *options) firewallFlags(f *flag.FlagSet) {
 	f.BoolVar(&o.sourceFilter, "source-filter", o.sourceFilter, "accept tunnel packets only from other nodes")
 	f.StringVar(&o.tracking, "track-tunnel", o.tracking,
 		"`when` conntrack sees tunnel packets: always, never, or auto (while the host's firewall or NAT needs it)")
-	f.BoolVar(&c.AcceptForward, "accept-forward", c.AcceptForward,
+	f.BoolVar(&o.acceptForward, "accept-forward", o.acceptForward,
 		"accept pod traffic in each FORWARD chain whose policy is drop; not for iptables-legacy")
 }
 

@@ -37,7 +37,7 @@ func (o *options) flannelConfig() flannel.Config {
 	desc, _ := overlay.Describe(o.Backend)
 	return flannel.Config{
 		Step: o.flannel, Files: o.files, DeviceKind: desc.DeviceKind, Port: desc.Packets.Port,
-		VNI: desc.Packets.VNI, AcceptForward: o.Filter.AcceptForward,
+		VNI: desc.Packets.VNI, AcceptForward: !o.Filter.SkipAcceptForward,
 		MTU: o.MTU, Offloads: desc.ChecksumOffload, KeepSource: o.Filter.KeepSource,
 		Masquerade: flannel.Choice{On: !o.Filter.SkipMasquerade, Given: o.given("masquerade")},
 	}

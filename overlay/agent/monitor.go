@@ -288,11 +288,12 @@ func (a *agent) firewallFindings() (found reconcile.Findings, err error) {
 	obstacles, err := a.firewallObstacles()
 
 	flags := map[string]string{
-		"AcceptForward": ", or run the agent with -accept-forward", "Tracking": ", or run the agent with -track-tunnel=auto",
+		"SkipAcceptForward": ", or run the agent with -accept-forward",
+		"Tracking":          ", or run the agent with -track-tunnel=auto",
 	}
 	for _, o := range obstacles {
 		f := o.Finding
-		if a.opts.Filter.AcceptForward && o.Legacy {
+		if !a.opts.Filter.SkipAcceptForward && o.Legacy {
 			f.Fix += "; -accept-forward does not change the rules of iptables-legacy"
 		}
 		f.Fix += flags[o.Option]

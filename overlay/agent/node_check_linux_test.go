@@ -132,7 +132,7 @@ func TestCheckNamesEachCause(t *testing.T) {
 			listen(t, h.ns, "tcp", defaultHTTP)
 		}},
 		{"pods", finding{Code: codes.PodMTU, Text: []string{"1330"}}, run("ip link set eth0 mtu 1300")},
-		{"firewall", finding{Code: codes.FirewallDropsPods}, run("iptables -P FORWARD DROP")},
+		{"firewall", finding{Code: codes.FirewallDropsPods}, run("iptables -A FORWARD -j DROP")},
 		{
 			"bridge", finding{Code: codes.BridgeInUse, Subject: "cni0", Text: []string{"10.42.0.1/24"}},
 			run("ip link add cni0 type bridge", "ip addr add 10.42.0.1/24 dev cni0"),

@@ -60,7 +60,7 @@ func TestFirstListOfClusterPoliciesNeedsItsPermission(t *testing.T) {
 	r := newClusterPolicyRig(t)
 
 	flags := r.extra
-	r.extra = nil
+	r.extra = []string{"-network-policy-cluster=false"}
 	r.enforce()
 	r.awaitStatus(t, policiesHold)
 	system, db := r.add("system/system"), r.add("shop/db")

@@ -30,13 +30,13 @@ func TestTheAgentBesideAFirewall(t *testing.T) {
 		h.start(t, h.pluginFlags(t, flags...)...)
 	}
 
-	start(a, "-track-tunnel=never")
+	start(a, "-track-tunnel=never", "-accept-forward=false")
 	start(b)
 	a.awaitOnlyFindings(t, finding{Code: codes.FirewallDropsPods, Text: []string{"-accept-forward"}},
 		finding{Code: codes.FirewallDropsTunnel, Text: []string{"-track-tunnel=auto"}})
 	a.stop(t)
 
-	start(a, "-accept-forward")
+	start(a)
 	a.awaitNoFindings(t)
 	b.awaitStatus(t, isReady)
 	p, q := a.addPod(t, "p"), b.addPod(t, "q")

@@ -60,7 +60,7 @@ func testFromFlannelAndBack(t *testing.T, protocol string) {
 		b.do(t, "iptables -A FORWARD -d 10.244.0.0/16 -j ACCEPT")
 		b.do(t, "iptables -P FORWARD DROP")
 		b.kill(t)
-		b.start(t, "-flannel=remove")
+		b.start(t, "-flannel=remove", "-accept-forward=false")
 		b.awaitFinding(t, finding{Code: codes.FlannelBlocked, Text: []string{"FLANNEL-FWD", "-accept-forward"}})
 		b.enterFlannelStep(t, "remove", podsLeft, "-accept-forward")
 		for _, h := range c.hosts {

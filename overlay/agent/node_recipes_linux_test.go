@@ -37,7 +37,7 @@ func TestRecipesOfTheDeployment(t *testing.T) {
 		h.do(t, "iptables -P FORWARD DROP")
 		h.do(t, "ip6tables -P FORWARD DROP")
 		h.publish(t, nodes...)
-		h.startReady(t, h.pluginFlags(t)...)
+		h.startReady(t, h.pluginFlags(t, "-accept-forward=false")...)
 		pods = append(pods, h.addPod(t, "pod"))
 	}
 

@@ -172,7 +172,7 @@ func TestAFirewallThatDropsPacketsOfPodsIsReported(t *testing.T) {
 	a, b := newPair(t)
 	for _, h := range []*host{a, b} {
 		h.publish(t, nodeA(), nodeB())
-		h.startReady(t, h.pluginFlags(t, "-resync", "200ms")...)
+		h.startReady(t, h.pluginFlags(t, "-resync", "200ms", "-accept-forward=false")...)
 	}
 	p, q := a.addPod(t, "p"), b.addPod(t, "q")
 	p.reach(t, q.ips[0])

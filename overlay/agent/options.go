@@ -49,7 +49,9 @@ type options struct {
 
 	topology                 string
 	masquerade, sourceFilter bool
+	acceptForward            bool
 	keepPlugin               bool
+	pluginByDefault          bool // the program has left Conflist.Plugin empty
 	choice                   pluginChoice
 	tracking                 string
 
@@ -67,6 +69,7 @@ func trackingNames() []string {
 }
 
 func newOptions(c Config, stdout, stderr io.Writer) *options {
+	pluginByDefault := c.Conflist.Plugin == ""
 	c = c.withDefaults()
 	info, _ := debug.ReadBuildInfo()
 	o := &options{
@@ -74,6 +77,7 @@ func newOptions(c Config, stdout, stderr io.Writer) *options {
 		build:    cli.Version(c.Program, c.Version, info),
 		topology: "/etc/" + c.Network + "/topology.json", logFormat: "text", probePeers: 5,
 		masquerade: !c.Filter.SkipMasquerade, sourceFilter: !c.Filter.SkipSources, tracking: "auto",
+		acceptForward: !c.Filter.SkipAcceptForward, pluginByDefault: pluginByDefault,
 	}
 
 	if c.Filter.Tracking == filter.TrackAlways || c.Filter.Tracking == filter.TrackNever {
@@ -108,6 +112,7 @@ func (o *options) configure(ctx context.Context, f *cli.Flags, checks ...func() 
 	o.Filter.Tracking = filter.Tracking(tracking)
 	o.Filter.SkipMasquerade = !o.masquerade
 	o.Filter.SkipSources = !o.sourceFilter
+	o.Filter.SkipAcceptForward = !o.acceptForward
 
 	flagDataDir := o.DataDir
 	ignored, err := o.configureFeatures()

@@ -31,7 +31,7 @@ func (o *options) choosePlugin() {
 	canKeep := requested == "bridge" || requested == "ptp" // validation reports other values
 	switch {
 	case requested == "auto":
-		o.choice = o.autoPlugin()
+		o.choice = o.limitChoice(o.autoPlugin())
 	case o.keepPlugin && canKeep:
 		o.choice = keptPlugin(requested, o.presentPlugin())
 	default:
@@ -122,7 +122,7 @@ func (o *options) mayLeaveBridge() bool {
 	}
 
 	files, err := o.fileSettings()
-	if err != nil || files.HasTemplate() || files.LacksPTP() {
+	if err != nil || files.HasTemplate() || files.Lacks("ptp") {
 		return false
 	}
 	return !o.hasPodsOnAnyBridge()

@@ -247,8 +247,13 @@ func (h *host) startWithLongTimeouts(t testing.TB) {
 	h.start(t, "-hold-deletes=1h", "-lock-timeout=1h")
 }
 
-// startOn starts the agent on an API server.
+// startOn starts the agent on an API server. It enforces policies only if the flags have -network-policy.
 func (h *host) startOn(t testing.TB, api *apiServer, flags ...string) {
+	h.startWithDefaultsOn(t, api, append([]string{"-network-policy=false"}, flags...)...)
+}
+
+// startWithDefaultsOn starts the agent on an API server, and leaves the policy flags at their defaults.
+func (h *host) startWithDefaultsOn(t testing.TB, api *apiServer, flags ...string) {
 	h.startAgent(t, append([]string{"-source", "kube", "-kubeconfig", api.endpoint.Kubeconfig()}, flags...)...)
 }
 

@@ -44,7 +44,6 @@ func newGateRig(t *testing.T) *gateRig {
 // tenant, except "system", pods deny the pods of "system". The namespace "plain" lacks the label.
 func newClusterPolicyRig(t *testing.T) *gateRig {
 	r := newGateRig(t)
-	r.extra = []string{"-network-policy-cluster"}
 	r.api.Delete("networkpolicies", "shop/db")
 	r.api.putJSON("Namespace", `{"metadata":{"name":"shop","labels":{"tenant":"a"}}}`,
 		`{"metadata":{"name":"system"}}`, `{"metadata":{"name":"plain"}}`)

@@ -87,7 +87,7 @@
 // # The firewall of the host
 //
 // An accept in one table does not undo a drop in another. [Backend.Obstacles] names the chains that drop packets of the
-// network or redirect the port of the tunnel, and [Config].AcceptForward adds rules to forward chains with the policy
+// network or redirect the port of the tunnel, and by default the backend adds rules to forward chains with the policy
 // drop. Watch looks at the firewall and the routes every two seconds, and less often the more rules and routes it has
 // to read. Tables of iptables-legacy above 8 MB are not read.
 //

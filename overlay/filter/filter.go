@@ -62,10 +62,10 @@ type Config struct {
 
 	Tracking Tracking // when conntrack sees tunnel packets; default [TrackWhenNeeded]
 
-	// AcceptForward keeps rules that accept packets from and to the node's Pod CIDRs and tunnel device at the end of each
-	// forward chain of nftables or iptables-nft whose policy is drop. Without it, such rules of the network are removed.
+	// By default, rules accept packets from and to the node's Pod CIDRs and tunnel device at the end of each forward
+	// chain of nftables or iptables-nft whose policy is drop. SkipAcceptForward removes these rules of the network.
 	// iptables-legacy is never changed.
-	AcceptForward bool
+	SkipAcceptForward bool
 }
 
 // Tracking is the condition under which conntrack sees tunnel packets. Each pod flow then takes two more entries.
@@ -129,7 +129,7 @@ type Backend struct {
 	described    overlay.Packets // for a backend without a description
 	tracking     Tracking
 	trackedBy    string // the reason for TrackAlways
-	accepts      bool   // Config.AcceptForward
+	accepts      bool   // not Config.SkipAcceptForward
 	cluster      cluster
 	firewall     firewall.Firewall
 	host         hostWatch
@@ -200,7 +200,7 @@ func New(b overlay.Backend, c Config) (*Backend, error) {
 	}
 	f.lacksFIB = sync.OnceValue(lacksFIB)
 	f.tracking, f.trackedBy = t.tracking(c.Tracking)
-	f.accepts = c.AcceptForward
+	f.accepts = !c.SkipAcceptForward
 	f.firewall.Skip, f.firewall.Except = "cnikit_", nat.PortsTable
 	f.flows = flows{woken: make(chan struct{}, 1), joined: map[netip.Addr]bool{}}
 	f.tunnels = tunnels.NewSet(tunnels.ID{Port: t.Port, VNI: t.VNI}, 2*c.Linger)
@@ -408,7 +408,7 @@ func (f *Backend) Watch(ctx context.Context, trigger func(...reconcile.Target)) 
 }
 
 // Cleanup implements [overlay.Backend]: it removes the table with all its content, and the rules of
-// [Config].AcceptForward. If the wrapped backend fails, the rules stay, because its tunnel may still exist.
+// the forward chains. If the wrapped backend fails, the rules stay, because its tunnel may still exist.
 func (f *Backend) Cleanup(ctx context.Context) error {
 	if err := f.Backend.Cleanup(ctx); err != nil {
 		return err

@@ -12,12 +12,12 @@ import (
 	"github.com/cnikit/cnikit/internal/kernel/firewall"
 )
 
-// forward is the store of the rules of [Config].AcceptForward, which are one key.
+// forward is the store of our rules in the host's forward chains, which are one key.
 type forward struct{ backend *Backend }
 
 const forwardKey = "forward chains with the policy drop"
 
-// A forwardState is the desired or observed state of the AcceptForward rules.
+// A forwardState is the desired or observed state of these rules.
 type forwardState struct {
 	podCIDRs []netip.Prefix
 	differs  bool
@@ -54,7 +54,7 @@ func (f *Backend) admission(podCIDRs []netip.Prefix) firewall.Admission {
 	return firewall.Admission{Prefixes: podCIDRs, Link: f.tunnel.device}
 }
 
-// forwardCheck has the last observation of the AcceptForward rules.
+// forwardCheck has the last observation of the forward rules.
 type forwardCheck struct {
 	mu     sync.Mutex
 	cache  firewall.Cache
@@ -118,7 +118,7 @@ func (f *Backend) forwardPending() bool {
 	return !right
 }
 
-// OpenedChains describes the chains whose drop policy [Config].AcceptForward overrides, as of the last observation or
+// OpenedChains describes the chains whose drop policy our rules override, as of the last observation or
 // [Backend.Obstacles]. That policy no longer keeps other hosts from pods, host ports and NodePorts.
 func (f *Backend) OpenedChains() []string {
 	f.forwardCheck.mu.Lock()

@@ -257,7 +257,7 @@ func TestAFamilyWithoutANextHopStaysInTheTunnel(t *testing.T) {
 func TestOnlyChainsThatDropAreOpened(t *testing.T) {
 	t.Parallel()
 	for accepts, want := range map[bool][]string{false: nil, true: {"chain FORWARD in the nftables table ip filter"}} {
-		n := newSite(t, filter.Config{AcceptForward: accepts}).a
+		n := newSite(t, filter.Config{SkipAcceptForward: !accepts}).a
 		n.ns.Run("iptables-nft -P FORWARD DROP; ip6tables-nft -A FORWARD -j ACCEPT")
 		n.obstacles()
 		require.Equal(t, want, n.backend.OpenedChains())
@@ -271,7 +271,7 @@ func TestOnlyChainsThatDropAreOpened(t *testing.T) {
 // The note about an opened chain recommends such a rule.
 func TestClosingOpenedHostPortsIsAnAdvisory(t *testing.T) {
 	t.Parallel()
-	n := newSite(t, filter.Config{AcceptForward: true}).a
+	n := newSite(t, filter.Config{}).a
 	n.ns.Run("nft add table inet cnikit_hostports; iptables -A FORWARD -m conntrack --ctstate ESTABLISHED -j ACCEPT")
 	n.ns.Run("iptables -A FORWARD -i eth0 -j DROP; iptables -P FORWARD DROP")
 
@@ -283,7 +283,7 @@ func TestClosingOpenedHostPortsIsAnAdvisory(t *testing.T) {
 
 func TestAcceptForward(t *testing.T) {
 	t.Parallel()
-	s := newSite(t, filter.Config{AcceptForward: true})
+	s := newSite(t, filter.Config{})
 	const ours = `-A FORWARD -s 10.244.1.0/24 -m comment --comment "cnikit_overlay_cnikit from 10.244.1.0/24" -j ACCEPT
 -A FORWARD -d 10.244.1.0/24 -m comment --comment "cnikit_overlay_cnikit to 10.244.1.0/24" -j ACCEPT
 -A FORWARD -i cnikit.5000 -m comment --comment "cnikit_overlay_cnikit from cnikit.5000" -j ACCEPT
@@ -318,11 +318,11 @@ func TestAcceptForward(t *testing.T) {
 	s.a.ns.Run("iptables -D FORWARD 1")
 
 	s.a.stop()
-	s.a.start(filter.Config{})
+	s.a.start(filter.Config{SkipAcceptForward: true})
 	s.setNodes(s.a, s.b)
 	has(theirs)
 	s.a.stop()
-	s.a.start(filter.Config{AcceptForward: true})
+	s.a.start(filter.Config{})
 	s.setNodes(s.a, s.b)
 	has(theirs + ours)
 	s.a.stop()
@@ -333,7 +333,7 @@ func TestAcceptForward(t *testing.T) {
 // iptables-nft refuses a whole table if it cannot read one rule, and Docker then fails to start.
 func TestDockerWorksBesideAcceptForward(t *testing.T) {
 	t.Parallel()
-	s := newSite(t, filter.Config{AcceptForward: true})
+	s := newSite(t, filter.Config{})
 	s.a.ns.Run("iptables -P FORWARD DROP; iptables -N DOCKER-USER")
 	s.podsConnect("with the option")
 
@@ -404,9 +404,9 @@ func TestRulesReadBack(t *testing.T) {
 	t.Parallel()
 	for name, c := range map[string]filter.Config{
 		"default": {
-			Inside: inside(), AcceptForward: true, KeepSource: []netip.Prefix{netip.MustParsePrefix("203.0.113.0/24")},
+			Inside: inside(), KeepSource: []netip.Prefix{netip.MustParsePrefix("203.0.113.0/24")},
 		},
-		"open": {SkipMasquerade: true, SkipSources: true, Tracking: filter.TrackAlways},
+		"open": {SkipMasquerade: true, SkipSources: true, SkipAcceptForward: true, Tracking: filter.TrackAlways},
 	} {
 		t.Run(name, func(t *testing.T) {
 			t.Parallel()
@@ -414,7 +414,7 @@ func TestRulesReadBack(t *testing.T) {
 			s.a.stop()
 			s.a.ns.IP("address add 192.0.2.11/24 dev eth0", "route replace default via "+outside4+" src 192.0.2.11",
 				"address add 2001:db8:18::1/128 dev lo nodad", "route add 2001:db8:1::/48 via "+outside6+" src 2001:db8:18::1")
-			s.a.ns.Run("iptables -P FORWARD " + map[bool]string{true: "DROP", false: "ACCEPT"}[c.AcceptForward])
+			s.a.ns.Run("iptables -P FORWARD " + map[bool]string{true: "DROP", false: "ACCEPT"}[!c.SkipAcceptForward])
 			s.a.start(c)
 			other := &node{peer: newPeer(20)}
 			other.peer.Tunnel.Port, other.peer.PodCIDRs[0] = 8472, netip.MustParsePrefix("10.244.20.0/23")

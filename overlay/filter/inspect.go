@@ -63,8 +63,8 @@ func (f *Backend) Tracked() string {
 // An Obstacle is a chain of the host's firewall that keeps packets of the network from their destination.
 type Obstacle struct {
 	Message string // names the chain, the packets, and the rules that the firewall needs
-	Option  string // the field of [Config] that removes the obstacle, too: "AcceptForward", "Tracking" or ""
-	Legacy  bool   // the chain drops packets in iptables-legacy, which AcceptForward does not change
+	Option  string // the field of [Config] that causes the obstacle, too: "SkipAcceptForward", "Tracking" or ""
+	Legacy  bool   // the chain drops packets in iptables-legacy, which gets no rules from us
 	Direct  bool   // it drops packets that take direct routes to or from other nodes
 
 	Finding reconcile.Finding // Message with a code; the subject is the chain
@@ -90,7 +90,7 @@ type inspector struct {
 // podLink is any name that begins with "veth".
 // A chain that keeps pods from their own node is an advisory, because that may be intended. So is one that only stops
 // sockets that are bound to another node's IP, which are rare, that closes the host ports which
-// AcceptForward opened, or that lets the node reach only some ports of pods.
+// our rules opened, or that lets the node reach only some ports of pods.
 // A rule that cannot be evaluated is assumed to let packets pass. It also looks for IPVS services on the tunnel's port.
 //
 // An empty tunnelLink means the device in the description of the backend, and without a tunnel the link of the routes
@@ -210,7 +210,7 @@ func (f *Backend) tunnelObstacles(direction string, tracked, untracked firewall.
 	return found
 }
 
-// podObstacles returns one obstacle for each chain, with all paths that it cuts. While the rules of AcceptForward are
+// podObstacles returns one obstacle for each chain, with all paths that it cuts. While our forward rules are
 // pending, it omits the chains that are about to get them.
 func (f *Backend) podObstacles(all *paths, results []firewall.Result, pending bool) (found []Obstacle) {
 	type cause struct {
@@ -242,7 +242,7 @@ func (f *Backend) podObstacles(all *paths, results []firewall.Result, pending bo
 		case c.Amendable && pending: // the target reports a failure to add the rules
 			continue
 		case c.Amendable && !f.accepts:
-			option = "AcceptForward"
+			option = "SkipAcceptForward"
 		}
 
 		cut[c] = withoutImplied(cut[c])

@@ -22,7 +22,7 @@ func TestObstaclesNameEachPath(t *testing.T) {
 	t.Parallel()
 	for rules, want := range map[string]string{
 		"iptables -P FORWARD DROP": "policy of chain FORWARD in the nftables table ip filter " +
-			"drops packets between the pods of this node and of other nodes.* AcceptForward$",
+			"drops packets between the pods of this node and of other nodes.* SkipAcceptForward$",
 		"ip6tables-legacy -A FORWARD -s fd00::/16 -d fd00::/16 -j ACCEPT; ip6tables-legacy " +
 			"-P FORWARD DROP": "ip6tables-legacy drops packets from pods to addresses outside of the cluster; .*cluster $",
 		"iptables -A FORWARD -s 10.244.0.0/16 -j ACCEPT; iptables -A FORWARD -j REJECT": "a rule of .* from pods to " +
@@ -47,7 +47,7 @@ func TestObstaclesNameEachPath(t *testing.T) {
 			if strings.Contains(rules, "-legacy") {
 				testenv.LegacyIPTables(t)
 			}
-			n := newSite(t, filter.Config{}).a
+			n := newSite(t, filter.Config{SkipAcceptForward: true}).a
 			require.NoError(t, n.ns.Do(func() error {
 				return os.WriteFile("/proc/sys/net/bridge/bridge-nf-call-iptables", []byte("1"), 0)
 			}))

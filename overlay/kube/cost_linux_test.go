@@ -121,6 +121,7 @@ func (c *bigCluster) agent(b *testing.B, flags ...string) func() *exec.Cmd {
 	args := append([]string{
 		"run", "-node", realNode(1).Name, "-source", "kube", "-kubeconfig", c.kubeconfig,
 		"-conf-dir", b.TempDir(), "-data-dir", b.TempDir(), "-status-file", run + "/status.json",
+		"-network-policy=false", // unless the benchmark's flags turn it on
 	}, flags...)
 	return func() *exec.Cmd {
 		cmd := exec.Command(program, args...)

@@ -27,7 +27,8 @@ import (
 // version that the go command recorded in the executable.
 func Main(version string) { agent.Main(config(version)) }
 
-// config returns the agent's configuration. It includes all features, each off until a flag enables it.
+// config returns the agent's configuration. It includes all features, most of them off until a flag
+// enables them.
 func config(version string) agent.Config {
 	cluster := &kube.Cluster{Disabled: true, AgentSelector: "app.kubernetes.io/name=cnikit"}
 	tunnel := newTunnel()
@@ -55,7 +56,7 @@ func config(version string) agent.Config {
 			tunnel.wireguardFlags(),
 			cluster.Feature(),
 			cri.Feature(""),
-			policies.Feature(cluster, policies.Options{Disabled: true}),
+			policies.Feature(cluster, policies.Options{}),
 			flowtables.Feature(flowtables.Options{Disabled: true}),
 			hooks.Feature(),
 			prometheus.Feature(extensionmetrics.NewCollector(hooks.Status), datapathmetrics.NewCollector(hooks.Attachments),

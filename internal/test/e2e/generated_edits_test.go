@@ -87,7 +87,7 @@ func TestGeneratedTestsFindMistakes(t *testing.T) {
 			{"a typo in the conflist", "10-mine.conflist", `"routes"`, `"route"`},
 		},
 		"network": {
-			{"an agent that does not start", "main.go", `Plugin: "ptp"`, `Plugin: "p2p"`},
+			{"an agent that does not start", "main.go", "Program:", "MTU: 1, Program:"},
 			{"no notices", plugins, `"-notices"`, `"-notice"`},
 			{"no host ports", plugins, `"-portmap"`, `"-ports"`},
 			{"no rule for Nodes", "mine.yaml", "[nodes]", "[node]"},
@@ -165,7 +165,7 @@ func TestGeneratedNetworkFollowsTheGuides(t *testing.T) {
 
 	t.Run("one more plugin", func(t *testing.T) {
 		code := find(t, "(?s)(func conflist.*?)```", fileText(t, root, "docs/sdk/build-a-node-agent.md"))
-		author.edit(t, "main.go", `agent.Conflist{Plugin: "ptp"}`, "conflist()")
+		author.edit(t, "main.go", "Program:", "Conflist: conflist(), Program:")
 		author.edit(t, "main.go", "func main", code+"func main")
 		author.edit(t, "main.go", "import (", `import ("strings"; "github.com/cnikit/cnikit/cni/install"`)
 		author.edit(t, "internal/plugins/plugins.go", "return cni.Builtin{",

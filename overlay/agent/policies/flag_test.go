@@ -12,8 +12,8 @@ import (
 
 func TestPoliciesNeedTheKubeSource(t *testing.T) {
 	cluster := &kube.Cluster{}
-	enforce := policies.Feature(cluster, policies.Options{OwnNode: true})
+	enforce := policies.Feature(cluster, policies.Options{})
 	config := agent.Config{Features: []agent.Feature{cluster.Feature(), enforce}}
-	require.EqualError(t, agent.Run(t.Context(), config, "-source=file"),
+	require.EqualError(t, agent.Run(t.Context(), config, "-source=file", "-network-policy"),
 		`-network-policy: policies come from the Kubernetes API; use -source kube, or -network-policy=false`)
 }

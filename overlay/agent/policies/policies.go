@@ -1,5 +1,5 @@
-// Package policies is the feature of package agent that enforces Kubernetes NetworkPolicies, and optionally
-// ClusterNetworkPolicies, from a pod's first packet.
+// Package policies is the feature of package agent that enforces Kubernetes NetworkPolicies and
+// ClusterNetworkPolicies from a pod's first packet.
 //
 // Pods of namespaces without policies start without the agent and the API server. All other pods wait until their
 // rules are in force. That needs a plugin that sends notices, as cnikit-bridge and cnikit-ptp do. Behind another
@@ -9,8 +9,9 @@
 //
 // The feature adds the [explain command], and lists the isolated pods in the status command.
 //
-// The agent needs permission to list and watch pods, namespaces and networkpolicies. It uses the informers of
-// [kube.API] where the program has them. See the guides to [NetworkPolicy] and [ClusterNetworkPolicy].
+// The agent needs permission to list and watch pods, namespaces, networkpolicies, clusternetworkpolicies and
+// customresourcedefinitions. It uses the informers of [kube.API] where the program has them. See the guides to
+// [NetworkPolicy] and [ClusterNetworkPolicy].
 //
 // [explain command]: https://github.com/cnikit/cnikit/blob/main/docs/run/explain-denials.md
 // [NetworkPolicy]: https://github.com/cnikit/cnikit/blob/main/docs/run/network-policy.md
@@ -42,14 +43,14 @@ import (
 	"github.com/cnikit/cnikit/reconcile"
 )
 
-// Options sets the defaults of the feature's flags. Each field's comment names its flag.
+// Options sets the defaults of the feature's flags. Each field's comment names its flag. The zero value
+// enforces all policies, unless the cluster is disabled, as with -source=file.
 type Options struct {
 	Disabled bool // -network-policy=false: the agent removes the rules of an earlier agent
 
-	OwnNode bool // -network-policy-own-node: egress policies also apply to connections to the pod's own node
-	// -network-policy-cluster: also enforce ClusterNetworkPolicies; needs permission to list and watch
-	// clusternetworkpolicies and customresourcedefinitions
-	Cluster bool
+	SkipOwnNode bool // -network-policy-own-node=false: a pod reaches its own node, whatever its egress policies say
+	SkipCluster bool // -network-policy-cluster=false: ignore ClusterNetworkPolicies
+
 	Routers []string // -network-policy-routers: namespaces whose pods may send from any address
 	Publish bool     // -network-policy-publish: publish pod IPs early; needs permission to patch pods/status
 
@@ -63,7 +64,7 @@ type Options struct {
 // To drop policies from a program, first ship a release with [Options].Disabled. If you only remove the feature, the
 // last rules stay in force.
 func Feature(cluster *kube.Cluster, o Options) agent.Feature {
-	s := &settings{Options: o, cluster: cluster, on: !o.Disabled}
+	s := &settings{Options: o, cluster: cluster, on: !o.Disabled, ownNode: !o.SkipOwnNode, clusterPolicies: !o.SkipCluster}
 	s.Routers = slices.Clone(s.Routers) // the flag appends
 	return agent.Feature{
 		Name: "policies", Title: "NetworkPolicy",
@@ -77,18 +78,21 @@ type settings struct {
 	Options
 	cluster *kube.Cluster
 	flags   *flag.FlagSet
-	on      bool // -network-policy
+
+	on              bool // -network-policy
+	ownNode         bool // -network-policy-own-node
+	clusterPolicies bool // -network-policy-cluster
 
 	enforcer *policy.Enforcer // set when the feature starts, which is before the filter's Watch
 }
 
 func (s *settings) define(f *flag.FlagSet) {
 	s.flags = f
-	f.BoolVar(&s.on, "network-policy", s.on, "enforce NetworkPolicies from a pod's first packet; needs -source kube, "+
-		"and RBAC list and watch on pods, namespaces and networkpolicies")
-	f.BoolVar(&s.OwnNode, "network-policy-own-node", s.OwnNode,
+	f.BoolVar(&s.on, "network-policy", s.on, "enforce NetworkPolicies from a pod's first packet; only with "+
+		"-source kube; needs RBAC list and watch on pods, namespaces and networkpolicies")
+	f.BoolVar(&s.ownNode, "network-policy-own-node", s.ownNode,
 		"also apply egress policies to connections from a pod to its own node")
-	f.BoolVar(&s.Cluster, "network-policy-cluster", s.Cluster, "with -network-policy, also enforce "+
+	f.BoolVar(&s.clusterPolicies, "network-policy-cluster", s.clusterPolicies, "with -network-policy, also enforce "+
 		"ClusterNetworkPolicies; needs RBAC list and watch on clusternetworkpolicies and customresourcedefinitions")
 	f.Var((*namespaces)(&s.Routers), "network-policy-routers",
 		"comma-separated `namespaces` of router pods, which may send from any address and so bypass all policies")
@@ -100,11 +104,16 @@ func (s *settings) define(f *flag.FlagSet) {
 // configure validates the flags. With policies on, it makes the plugins obey the gate file and, unless all pods are
 // audited, tells the filter which clients are safe to SNAT.
 func (s *settings) configure(c *agent.Config) error {
+	given := s.flags != nil && cli.Given(s.flags, "network-policy")
+	if s.cluster != nil && s.cluster.Disabled && !given {
+		s.on = false // only Kubernetes has policies
+	}
+
 	switch {
 	case s.on && (s.cluster == nil || s.cluster.Disabled):
 		return errors.New("-network-policy: policies come from the Kubernetes API; " +
 			"use -source kube, or -network-policy=false")
-	case s.Publish && !s.on && (s.flags == nil || !cli.Given(s.flags, "network-policy")):
+	case s.Publish && !s.on && !given:
 		// An explicit -network-policy=false is no mistake: operators append it to the flags of the manifest.
 		return errors.New("-network-policy-publish: needs -network-policy; set that too, or omit this flag")
 	}

@@ -14,8 +14,8 @@ import (
 // Program is the agent's name. It keeps the plugins of this network apart from those of others.
 const Program = "custom-agent"
 
-// All returns the plugins by type. The agent installs them, and chains -ptp, which Conflist.Plugin in main.go selects,
-// -notices and -portmap. To attach pods in your own way, replace -ptp. To chain one more, set a Conflist.Template.
+// All returns the plugins by type. The agent installs them, and chains -ptp, -notices and -portmap.
+// To attach pods in your own way, replace -ptp. To chain one more, set a Conflist.Template in main.go.
 func All() cni.Builtin {
 	// IPs come from the node's Pod CIDRs, or from the agent if it runs with -serve=ipam.
 	ipam := remote.Client{}.IPAMOr(ipamplugin.Plugin().Handler())

@@ -112,6 +112,7 @@ func (h *host) start(flags ...string) {
 	h.launch("cnikit-agent", env, append([]string{
 		"run", "-node", name(h.number), "-source", "kube", "-kubeconfig", h.path("kubeconfig"),
 		"-conf-dir", h.path("net.d"), "-data-dir", h.path("leases"), "-status-file", h.run + "/status.json",
+		"-network-policy=false", // unless the test's flags turn it on
 	}, flags...)...)
 }
 

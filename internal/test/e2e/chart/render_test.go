@@ -222,7 +222,7 @@ func TestValues(t *testing.T) {
 	s.run("plugin", func(s tools) {
 		for values, want := range map[string][]string{
 			"keepPlugin=true":             {"-plugin=auto"},
-			"keepPlugin=false":            {},
+			"keepPlugin=false":            {"-plugin=bridge"},
 			"plugin=bridge":               {"-plugin=bridge", "-keep-plugin"},
 			"plugin=ptp":                  {"-plugin=ptp", "-keep-plugin"},
 			"plugin=ptp,keepPlugin=false": {"-plugin=ptp"},

@@ -259,18 +259,34 @@ func (s Settings) pluginDirs() []string {
 	return host.FindRuntime("/").BinDirs
 }
 
-// LacksPTP reports whether the runtime is known to lack the ptp plugin, and the agent cannot install it. It needs no
-// Load.
-func (s Settings) LacksPTP() bool {
-	ptp, dirs := s.typeOf(PTPType), s.pluginDirs()
-	switch {
-	case host.HasPlugin("/", dirs, ptp):
-		return false
-	case s.BinDir != "":
-		return !host.IsExecutable(s.source(ptp))
+// OtherPlugin returns "ptp" for "bridge", and the reverse.
+func OtherPlugin(plugin string) string {
+	if plugin == "bridge" {
+		return "ptp"
 	}
-	return host.HasPlugin("/", dirs, s.typeOf(BridgeType)) // otherwise the agent doesn't see the runtime's plugins
+	return "bridge"
 }
+
+// Lacks reports whether a conflist can name the other of "bridge" and "ptp", but not this one. It needs no Load.
+func (s Settings) Lacks(plugin string) bool {
+	this, other := s.typeOf("cnikit-"+plugin), s.typeOf("cnikit-"+OtherPlugin(plugin))
+	if s.BinDir != "" {
+		return !host.IsExecutable(s.source(this)) && host.IsExecutable(s.source(other))
+	}
+
+	switch dirs := s.pluginDirs(); {
+	case host.HasPlugin("/", dirs, this):
+		return false
+	case s.HasOwn(plugin) && !s.HasOwn(OtherPlugin(plugin)): // the other one would be another network's
+		return false
+	case host.HasPlugin("/", dirs, other):
+		return true
+	}
+	return s.Builtin[this] == nil && s.Builtin[other] != nil // the agent doesn't see the runtime's plugins
+}
+
+// HasOwn reports whether the program has a "bridge" or "ptp" plugin under its own name. It needs no Load.
+func (s Settings) HasOwn(plugin string) bool { return s.typeOf("cnikit-"+plugin) != "cnikit-"+plugin }
 
 // Installed reports whether one of the directories below root has the first plugin of the conflist, or ours.
 func (s Settings) Installed(root string, dirs []string) bool {

@@ -56,6 +56,7 @@ spec:
           command: [/bin/cnikit-agent, run]
           args:
             - -source=kube
+            {{- /* Images differ in their defaults for policies, -accept-forward and -plugin, so these are explicit. */}}
             {{- if .Values.networkPolicy }}
             - -network-policy
             - -network-policy-own-node
@@ -71,15 +72,14 @@ spec:
             {{- with .Values.policyRouters }}
             - -network-policy-routers={{ join "," . }}
             {{- end }}
-            {{- if .Values.clusterNetworkPolicy }}
-            - -network-policy-cluster
+            {{- else }}
+            - -network-policy=false
+            - -network-policy-own-node=false
             {{- end }}
-            {{- end }}
+            - -network-policy-cluster{{ if not (and .Values.networkPolicy .Values.clusterNetworkPolicy) }}=false{{ end }}
             - -bin-dir=/opt/cni/bin
             - -conflist-template=/etc/cnikit/conflist.template
-            {{- if .Values.acceptForward }}
-            - -accept-forward
-            {{- end }}
+            - -accept-forward{{ if not .Values.acceptForward }}=false{{ end }}
             {{- if .Values.flowtable }}
             - -flowtable
             {{- end }}
@@ -89,8 +89,8 @@ spec:
             {{- if $keeps }}
             - -keep-plugin
             {{- end }}
-            {{- else if $keeps }}
-            - -plugin=auto
+            {{- else }}
+            - -plugin={{ ternary "auto" "bridge" $keeps }}
             {{- end }}
             {{- if .Values.bandwidth }}
             - -bandwidth
