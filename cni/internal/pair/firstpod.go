@@ -2,14 +2,10 @@ package pair
 
 import (
 	"bufio"
-	"bytes"
 	"context"
-	"encoding/json"
 	"errors"
-	"fmt"
 	"net"
 	"os"
-	"slices"
 	"strings"
 	"syscall"
 	"time"
@@ -27,13 +23,16 @@ import (
 // agentPatience is how long the first pod waits. It covers a start of the agent, because some runtimes never retry.
 const agentPatience = 5 * time.Second
 
+// reportPause is the time between two reads of the report.
+const reportPause = 50 * time.Millisecond
+
 // awaitReady is [Attachment.CheckReady] for an ADD.
 func (a *Attachment) awaitReady(ctx context.Context) error {
 	r, err := a.awaitReport(ctx)
 	if err != nil {
 		return err
 	}
-	return a.checkPodCIDRs(r)
+	return a.checkSubnets(ctx, r)
 }
 
 // awaitReport returns a ready report that this ADD can trust.
@@ -54,7 +53,7 @@ func (a *Attachment) awaitReport(ctx context.Context) (report, error) {
 	ctx, cancel := context.WithTimeout(ctx, agentPatience)
 	defer cancel()
 
-	for wait.Sleep(ctx, 50*time.Millisecond) {
+	for wait.Sleep(ctx, reportPause) {
 		// The agent writes a new conflist before its report. This ADD may have the new one, or still the old.
 		var newer report
 		newer, err = a.readyReport()
@@ -77,29 +76,6 @@ func (a *Attachment) awaitReport(ctx context.Context) (report, error) {
 	}
 	return report{}, errors.New("the first pod on a node waits for the node agent to confirm the node's Pod CIDRs; " +
 		"if this lasts, check that the agent runs on this node, and read its log; " + advice.Uninstalled)
-}
-
-// outdatedConfigFix is for an ADD whose configuration is older than the agent's conflist.
-const outdatedConfigFix = "if this lasts, read the node agent's log, " +
-	"and restart any program that has copied the conflist, such as Multus"
-
-// checkPodCIDRs refuses the configuration of a former Node. Only the agent knows whether the network takes its IPs from
-// the Pod CIDRs at all.
-func (a *Attachment) checkPodCIDRs(r report) error {
-	if r.PodCIDRsFor != a.Owner.Network || r.describes(a.raw) {
-		return nil
-	}
-	return fmt.Errorf("the node has the Pod CIDRs %s, but the configuration of this ADD has other ones; %s",
-		strings.Join(strings.Fields(string(r.PodCIDRs)), ""), outdatedConfigFix)
-}
-
-// checkPlugin refuses the bridge for a network that has left it.
-func (a *Attachment) checkPlugin(r report) error {
-	if a.Bridge == "" || r.NoBridgeFor != a.Owner.Network {
-		return nil
-	}
-	return fmt.Errorf("the network %q uses ptp on this node, but this ADD still has the configuration with the bridge; %s",
-		a.Owner.Network, outdatedConfigFix)
 }
 
 // ConfirmBridge asks the agent again at the end of an ADD, on a node without br_netfilter. An agent that has started
@@ -130,15 +106,6 @@ func (r report) isConfirmed() bool {
 	}
 	_ = conn.Close()
 	return true
-}
-
-// describes reports whether a configuration has the Pod CIDRs of the report.
-func (r report) describes(config []byte) bool {
-	var quoted []json.RawMessage
-	_ = json.Unmarshal(r.PodCIDRs, &quoted) // another agent may use the key differently
-
-	lacks := func(cidr json.RawMessage) bool { return !bytes.Contains(config, cidr) }
-	return len(quoted) > 0 && !slices.ContainsFunc(quoted, lacks)
 }
 
 // hasPods reports whether another pod of the network runs on the node; if in doubt, one does. It reads the names of

@@ -53,11 +53,15 @@ type node struct {
 	space
 	kind, leases string
 	keys         string // further keys of the configuration, each after a comma
+	ranges       string // of the IPAM plugin
 }
 
 func newNode(t *testing.T, kind string) *node {
 	cnitest.Need(t, "nft_fib")
-	return &node{space: newSpace(t), kind: kind, leases: t.TempDir()}
+	return &node{
+		space: newSpace(t), kind: kind, leases: t.TempDir(),
+		ranges: `[[{"subnet": "10.1.0.0/24"}], [{"subnet": "fd00:1::/64"}]]`,
+	}
 }
 
 // handle runs one plugin on the calling thread.
@@ -66,10 +70,10 @@ func (n *node) handle(name string, command cni.Command, p *pod) error {
 	b.Delegates = cni.Builtin{"cnikit-ipam": plugin.Plugin().Handler()}
 	r.Delegates = b.Delegates
 	config := fmt.Sprintf(`{"cniVersion": "1.1.0", "name": "pods", "type": %q, "isGateway": true, "hairpinMode": true, "ipMasq": true, "macspoofchk": true,
-		"ipam": {"type": "cnikit-ipam", "dataDir": %q, "ranges": [[{"subnet": "10.1.0.0/24"}], [{"subnet": "fd00:1::/64"}]],
+		"ipam": {"type": "cnikit-ipam", "dataDir": %q, "ranges": %s,
 			"routes": [{"dst": "0.0.0.0/0"}, {"dst": "::/0"}]},
-		"runtimeConfig": {"portMappings": [{"hostPort": %d, "containerPort": 80, "protocol": "tcp"}, {"hostPort": %[3]d, "containerPort": 80, "protocol": "udp"}]}`,
-		name, n.leases, p.port) + n.keys
+		"runtimeConfig": {"portMappings": [{"hostPort": %d, "containerPort": 80, "protocol": "tcp"}, {"hostPort": %[4]d, "containerPort": 80, "protocol": "udp"}]}`,
+		name, n.leases, n.ranges, p.port) + n.keys
 	if command == cni.CommandCheck || command == cni.CommandAdd && name == "portmap" {
 		config += `, "prevResult": ` + string(p.result)
 	}

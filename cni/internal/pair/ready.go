@@ -35,6 +35,7 @@ type report struct {
 	ConfirmSocket string          `json:"confirmSocket"`
 	PodCIDRs      json.RawMessage `json:"podCIDRs"`
 	PodCIDRsFor   string          `json:"podCIDRsFor"` // a network whose configuration has these Pod CIDRs
+	Subnets       json.RawMessage `json:"subnets"`     // all subnets of that configuration
 	NoBridgeFor   string          `json:"noBridgeFor"` // a network that uses ptp on this node
 }
 

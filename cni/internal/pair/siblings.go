@@ -15,18 +15,9 @@ type Sibling struct {
 	Gateway netip.Prefix // of the range, with the length of its subnet; the subnet, if the gateway is not in it
 }
 
-// configuredRange has the keys of host-local, which most IPAM plugins with ranges use.
-type configuredRange struct{ Subnet, Gateway string }
-
-// gateway returns the value for Sibling.Gateway. The default gateway is the first address of the subnet.
+// gateway returns the value for Sibling.Gateway.
 func (r configuredRange) gateway() netip.Prefix {
-	subnet, _ := netip.ParsePrefix(r.Subnet) // the IPAM plugin refuses invalid values
-	subnet = subnet.Masked()
-
-	gateway, err := netip.ParseAddr(r.Gateway)
-	if err != nil {
-		gateway = subnet.Addr().Next()
-	}
+	subnet, gateway := r.subnet(), r.gatewayAddr()
 	if !subnet.Contains(gateway) {
 		return subnet
 	}
