@@ -71,6 +71,7 @@ func TestNoPodStartsFromTheConflistOfTheFormerNode(t *testing.T) {
 		return err
 	})
 	require.ErrorContains(t, err, "10.244.7.0/24")
+	require.Contains(t, readText(t, h.statusFile()), `"subnets"`)
 	require.Equal(t, cni.CodeTryAgain, cni.AsError(err).Code)
 
 	require.NoError(t, late.add(t))

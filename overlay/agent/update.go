@@ -125,7 +125,7 @@ func (a *agent) statusFacts() status.Facts {
 	return status.Facts{
 		Node: a.opts.Node, Topology: t, Engine: a.network.Engine.Status(), MTU: a.mtu,
 		SourceErrors: a.sourceErrors, NotReady: a.notReady, RenderErrors: a.files.RenderErrors,
-		PodCIDRsFor: a.files.PodCIDRsFor,
+		PodCIDRsFor: a.files.PodCIDRsFor, Subnets: a.files.Subnets,
 		OldConflist: t.Self != nil && !slices.Equal(a.files.MadeFor, t.Self.PodCIDRs),
 		Needed:      targetNames(a.files.Needed()),
 		Attaches:    func() bool { return t.Self != nil && a.files.Attaches(t.Self.PodCIDRs) },

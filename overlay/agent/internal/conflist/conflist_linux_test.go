@@ -82,7 +82,12 @@ func TestOnlyAConflistWithThePodCIDRsIsHeldToThem(t *testing.T) {
 	} {
 		k.Set([]byte(`{"name": "cnikit", "plugins": [`+plugins+`]}`), podCIDRs)
 		assert.Equal(t, want, k.PodCIDRsFor, plugins)
+		assert.Equal(t, want == "", k.Subnets == nil, plugins)
 	}
+
+	const withOwnRange = `{"type": "cnikit-ptp", "ipam": {"subnet": "fd00:7::/64", ` + ranges + `}}`
+	k.Set([]byte(`{"name": "cnikit", "plugins": [`+withOwnRange+`]}`), podCIDRs)
+	require.Equal(t, []netip.Prefix{podCIDRs[0], netip.MustParsePrefix("fd00:7::/64")}, k.Subnets)
 }
 
 func TestTheProgramsNamesForOurPluginsGetTheSameKeys(t *testing.T) {

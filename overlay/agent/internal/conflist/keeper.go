@@ -31,6 +31,7 @@ type Keeper struct {
 	Settings
 	MadeFor      []netip.Prefix     // Pod CIDRs of the present conflist; nil: unknown
 	PodCIDRsFor  string             // the network's name, if our plugin takes the IPs of its pods from these
+	Subnets      []netip.Prefix     // all subnets of the desired conflist, if PodCIDRsFor is set
 	RenderErrors reconcile.Findings // why a new conflist cannot be made, while the present one still works
 
 	log         *slog.Logger
@@ -191,9 +192,9 @@ func (k *Keeper) Set(content []byte, podCIDRs []netip.Prefix) {
 	k.wanted, k.MadeFor = content, podCIDRs
 	k.target.Replace(map[string]install.File{k.Name: {Content: content}})
 
-	k.PodCIDRsFor = ""
+	k.PodCIDRsFor, k.Subnets = "", nil
 	if first := KeysOf(content)[0]; k.IsBridgeOrPTP(first.Type) && first.hasSubnets(podCIDRs) {
-		k.PodCIDRsFor = k.Network
+		k.PodCIDRsFor, k.Subnets = k.Network, Subnets(content)
 	}
 }
 

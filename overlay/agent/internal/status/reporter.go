@@ -117,6 +117,7 @@ func (r *Reporter) report(f Facts, reasons reconcile.Findings) Report {
 	current := Report{Node: r.Node, MTU: f.MTU, Device: r.Device}
 	if self := f.Topology.Self; self != nil {
 		current.PodCIDRs, current.PodCIDRsFor = self.PodCIDRs, f.PodCIDRsFor
+		current.Subnets = f.Subnets
 	}
 	current.Set(NotReady, reasons)
 	current.addSource(f)
@@ -238,8 +239,9 @@ type Facts struct {
 	NotReady     reconcile.Findings // why no conflist could attach pods
 	RenderErrors reconcile.Findings // why the agent cannot make a new conflist, while the present one still works
 
-	PodCIDRsFor string // see [Report]
-	OldConflist bool   // the desired conflist is not yet the one for the node's Pod CIDRs
+	PodCIDRsFor string         // see [Report]
+	Subnets     []netip.Prefix // see [Report]
+	OldConflist bool           // the desired conflist is not yet the one for the node's Pod CIDRs
 
 	Needed   []string          // names of the targets that every pod needs
 	Local    []string          // names of the other targets whose failures concern this host

@@ -25,7 +25,7 @@ const version = 1
 
 // Report is the content of the status file. Ready means that pods can be attached; problems and
 // failing keys may concern only other nodes. Plugins read "ready", "reason", "podCIDRs", "confirmSocket",
-// "podCIDRsFor" and "noBridgeFor", see package cni/bridge.
+// "podCIDRsFor", "subnets" and "noBridgeFor", see package cni/bridge.
 type Report struct {
 	Version  int               `json:"version"` // of the format; absent: 1
 	Node     string            `json:"node"`
@@ -56,6 +56,8 @@ type Report struct {
 	ConfirmSocket string `json:"confirmSocket,omitempty"` // bound while a running agent confirms PodCIDRs
 	PodCIDRsFor   string `json:"podCIDRsFor,omitempty"`   // the network whose conflist has PodCIDRs as its subnets
 	NoBridgeFor   string `json:"noBridgeFor,omitempty"`   // the network whose pods the bridge plugin must refuse
+
+	Subnets []netip.Prefix `json:"subnets,omitempty"` // of the conflist of PodCIDRsFor, whose template may add ranges
 
 	Inherited bool `json:"-"` // from an earlier agent
 }
