@@ -159,8 +159,7 @@ func (a *Attachment) Result(node ...netif.Interface) (*cni.Result, error) {
 	result := &cni.Result{}
 	if a.prev != nil {
 		result = a.prev.Clone()
-		// Later plugins use the first address as the container's: portmap would forward to it.
-		result.IPs = slices.DeleteFunc(result.IPs, func(ip cni.IP) bool { return ip.Address.Addr().IsLoopback() })
+		omitLoopback(result)
 	}
 
 	for _, i := range append(node, a.Container) {
@@ -182,6 +181,25 @@ func (a *Attachment) Result(node ...netif.Interface) (*cni.Result, error) {
 		result.DNS = a.Layout.DNS
 	}
 	return result, nil
+}
+
+// omitLoopback removes what the plugin loopback has reported, because later plugins look at the first entries: portmap
+// would forward to 127.0.0.1, and firewall would isolate lo instead of the bridge. lo stays if it has other addresses.
+func omitLoopback(result *cni.Result) {
+	result.IPs = slices.DeleteFunc(result.IPs, func(ip cni.IP) bool { return ip.Address.Addr().IsLoopback() })
+
+	lo := slices.IndexFunc(result.Interfaces, func(i cni.Interface) bool { return i.Name == "lo" })
+	isOnLo := func(ip cni.IP) bool { return ip.Interface != nil && *ip.Interface == lo }
+	if lo < 0 || slices.ContainsFunc(result.IPs, isOnLo) {
+		return
+	}
+
+	result.Interfaces = slices.Delete(result.Interfaces, lo, lo+1)
+	for _, ip := range result.IPs {
+		if ip.Interface != nil && *ip.Interface > lo {
+			*ip.Interface--
+		}
+	}
 }
 
 // notifier returns the plugin of the key "notify" as a delegate, with prev as its prevResult
