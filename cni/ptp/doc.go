@@ -5,8 +5,8 @@
 // reference plugin "ptp".
 //
 // The container reaches the other hosts of its subnet through the node, which has the gateway address on each link, and
-// a route to the container's address. The IPAM plugin provides the default routes. The node's end has
-// arp_ignore=3, so that it answers for the gateway even on a host with arp_ignore=2.
+// a route to the container's address. The IPAM plugin provides the default routes. The node answers for the gateway
+// even on a host with arp_ignore=2, see [github.com/cnikit/cnikit/cni/netif.Interface.AnswerARP].
 //
 // With [Config.ReadyFile] and [Config.TunnelDevice], STATUS includes the state of a node agent. Package
 // [github.com/cnikit/cnikit/cni/repair] lets that agent restore the node's ends, and refuse the packets for deleted

@@ -2,11 +2,14 @@ package ptp_test
 
 import (
 	"cmp"
+	"context"
 	"encoding/json"
 	"fmt"
+	"net"
 	"net/netip"
 	"os"
 	"path/filepath"
+	"syscall"
 	"testing"
 	"time"
 
@@ -330,4 +333,42 @@ func TestContainersFindTheirGatewayWhateverTheHostIgnores(t *testing.T) {
 			require.NoError(t, l.check(t, "a", pod, result))
 		})
 	}
+}
+
+// udev applies net.ipv4.conf.*.arp_ignore to each new link, and "sysctl --system" to all links at any time.
+func TestContainersFindTheirGatewayDespiteAWildcard(t *testing.T) {
+	l, pod := newLab(t), newNamespace(t)
+	result := l.add(t, "a", pod)
+	end := plugintest.Open(t, l.node.Path()).Named(netif.HostName("a", "eth0"))
+	eth0 := plugintest.Open(t, pod.Path()).Named("eth0")
+
+	_, err := end.SetSetting("ipv4/conf/arp_ignore", "2")
+	require.NoError(t, err)
+	reach(t, pod, world)
+	require.NoError(t, l.check(t, "a", pod, result))
+
+	// A chained plugin may change the addresses of both ends, which empties the container's ARP cache.
+	require.NoError(t, end.SetMAC(net.HardwareAddr{2, 0, 0, 0, 0, 1}))
+	require.NoError(t, eth0.SetMAC(net.HardwareAddr{2, 0, 0, 0, 0, 2}))
+	reach(t, pod, world)
+
+	_, err = plugintest.Open(t, l.node.Path()).LinkTo(netip.MustParseAddr("10.1.0.99"))
+	require.ErrorIs(t, err, syscall.ENETUNREACH, "the link must not attract the rest of the subnet")
+}
+
+func TestAGatewayOutsideTheSubnetIsFoundWhateverTheHostIgnores(t *testing.T) {
+	l, pod := newLab(t), newNamespace(t)
+	_, err := plugintest.Open(t, l.node.Path()).SetSysctl("net.ipv4.conf.all.arp_ignore", "2")
+	require.NoError(t, err)
+
+	static := plugin.Plugin()
+	static.Add = func(context.Context, *cni.Request[plugin.Config]) (*cni.Result, error) {
+		ip := cni.IP{Address: netip.MustParsePrefix("10.1.0.2/24"), Gateway: netip.MustParseAddr("10.9.0.1")}
+		return &cni.Result{IPs: []cni.IP{ip}}, nil
+	}
+	p := ptp.Plugin()
+	p.Delegates = cni.Builtin{"cnikit-ipam": static.Handler()}
+	l.plugin = p.Handler()
+
+	reach(t, pod, l.add(t, "a", pod).IPs[0].Gateway)
 }

@@ -141,6 +141,19 @@ func (a *addressing) gateways(addr netip.Addr, has []netip.Prefix) []netip.Prefi
 	return found
 }
 
+// unansweredGateways returns the gateways of an IPv4 pod IP that a link would not answer for with arp_ignore=2, given
+// the link's addresses. They have the length of the pod's subnet.
+func (a *addressing) unansweredGateways(pod podAddress, has []netip.Prefix) (unanswered []netip.Prefix) {
+	subnet, _ := a.subnetOf(pod.ip.Addr())
+	for _, gateway := range pod.gateways {
+		answers := func(p netip.Prefix) bool { return p.Addr() == gateway.Addr() && p.Contains(pod.ip.Addr()) }
+		if subnet.Contains(gateway.Addr()) && !slices.ContainsFunc(has, answers) {
+			unanswered = append(unanswered, netip.PrefixFrom(gateway.Addr(), subnet.Bits()))
+		}
+	}
+	return unanswered
+}
+
 // leases are the leases of a network.
 type leases struct {
 	holders map[netip.Addr]ipam.Owner

@@ -35,12 +35,18 @@ type routedPods struct {
 // faults describes the damaged links; it is empty without any.
 type faults string
 
+// onlyARP stands for links that lack nothing but the address of [netif.Interface.AnswerARP]. That is no drift, because
+// the plugins of earlier releases do not add it.
+const onlyARP faults = "some links would not answer ARP with arp_ignore=2"
+
 func newRoutedPods(network string) *routedPods {
 	r := &routedPods{network: network}
 	r.addrs.Store(&addressing{})
 	r.Table = reconcile.NewTable("links of pods", routedStore{r}, reconcile.TableOptions[string, faults]{
 		Phase:  phase,
 		Format: func(network string, f faults) string { return network + ": " + cmp.Or(string(f), "healthy") },
+
+		Expected: func(_, observed faults) bool { return observed == onlyARP },
 	})
 	return r
 }
@@ -70,9 +76,11 @@ type damage struct {
 	missingGateways, missingRoutes []netip.Prefix
 	formerGateways, formerRoutes   []netip.Prefix // of ranges that the node no longer has
 	noLinkLocal, noForwarding      bool
+
+	unanswered []netip.Prefix // the gateways that need [netif.Interface.AnswerARP], with the lengths of their subnets
 }
 
-// String is empty if the link is intact.
+// String is empty if the link is intact, apart from d.unanswered.
 func (d damage) String() string {
 	var all []string
 	note := func(fault bool, text string) {
@@ -140,7 +148,10 @@ func (r *routedPods) findDamage(ctx context.Context, host *netif.Namespace) (dam
 				Fix:     "recreate the pod",
 			}
 		}
-		if d := compareLink(link, pod, node, addrs); d.String() != "" && isAlive(host, link) {
+
+		d := compareLink(link, pod, node, addrs)
+		needsRepair := d.String() != "" || len(d.unanswered) > 0
+		if needsRepair && isAlive(host, link) {
 			damaged = append(damaged, d)
 		}
 	}
@@ -200,17 +211,25 @@ func compareLink(link netif.Link, pod routedPod, node nodeState, addrs *addressi
 			d.noForwarding = d.noForwarding || !node.forwardsIPv6
 		} else {
 			d.noForwarding = d.noForwarding || !has.forwards
+			d.unanswered = append(d.unanswered, addrs.unansweredGateways(a, has.addrs)...)
 		}
 	}
 	d.missingGateways = without(kept, has.addrs)
 
 	for _, a := range pod.addresses {
 		if addrs.isFormer(a.ip.Addr()) {
-			d.formerGateways = append(d.formerGateways, among(without(a.gateways, kept), has.addrs)...)
+			d.formerGateways = append(d.formerGateways, withAnyLength(without(a.gateways, kept), has.addrs)...)
 			d.formerRoutes = append(d.formerRoutes, among([]netip.Prefix{a.ip}, has.routes)...)
 		}
 	}
 	return d
+}
+
+// withAnyLength returns those addresses of a link that are among the gateways, whatever their prefix length.
+func withAnyLength(gateways, has []netip.Prefix) []netip.Prefix {
+	return slices.DeleteFunc(slices.Clone(has), func(p netip.Prefix) bool {
+		return !slices.Contains(gateways, hostPrefix(p.Addr()))
+	})
 }
 
 func isLinkLocal(p netip.Prefix) bool { return pair.LinkLocal(p.Addr()) }
@@ -240,6 +259,9 @@ func (d damage) repair(host *netif.Namespace) error {
 
 	errs := []error{end.DeleteRoutes(routesTo(d.formerRoutes)...), end.DeleteAddresses(d.formerGateways...)}
 	errs = append(errs, end.AddAddresses(d.missingGateways...))
+	for _, gateway := range d.unanswered {
+		errs = append(errs, end.AnswerARP(gateway.Addr(), gateway.Masked()))
+	}
 	errs = append(errs, end.AddRoutes(routesTo(d.missingRoutes)...))
 	if d.noLinkLocal {
 		errs = append(errs, restoreLinkLocal(host, d.link.Name, d.pod.ips()))
@@ -276,11 +298,20 @@ func (s routedStore) Observe(ctx context.Context) (map[string]faults, error) {
 		})
 	}
 
-	var found string
-	if len(damaged) > 0 {
-		found = fmt.Sprintf("%s %s (damaged links: %d)", damaged[0].link.Name, damaged[0], len(damaged))
+	return map[string]faults{s.network: summarize(damaged)}, err
+}
+
+// summarize describes the first of the damaged links.
+func summarize(damaged []damage) faults {
+	if len(damaged) == 0 {
+		return ""
 	}
-	return map[string]faults{s.network: faults(found)}, err
+
+	broken := slices.DeleteFunc(slices.Clone(damaged), func(d damage) bool { return d.String() == "" })
+	if len(broken) == 0 {
+		return onlyARP
+	}
+	return faults(fmt.Sprintf("%s %s (damaged links: %d)", broken[0].link.Name, broken[0], len(broken)))
 }
 
 // withNodeLock calls fn with the damaged links, while ADDs wait.

@@ -52,11 +52,14 @@ func (a *Attachment) IgnoreContainer() error {
 		a.Host.IgnoreAdvertisements())
 }
 
-// AnswerARP makes the node's end answer for a /32 gateway even if the host has arp_ignore=2, which accepts only senders
-// in the gateway's subnet. The kernel takes the higher of the host's and the link's value, and 3 accepts any sender.
+// AnswerARP makes the node's end answer for the /32 gateways even if the host has arp_ignore=2.
 func (a *Attachment) AnswerARP() error {
-	_, err := a.Host.SetSetting("ipv4/conf/arp_ignore", "3")
-	return a.unlessReadOnly("the container cannot find its gateway if the host has arp_ignore=2", err)
+	for _, ip := range a.Layout.IPs {
+		if err := a.Host.AnswerARP(ip.Gateway, ip.Address.Masked()); err != nil {
+			return err
+		}
+	}
+	return nil
 }
 
 // unlessReadOnly turns the error for a read-only sysctl into a warning, and returns any other error.

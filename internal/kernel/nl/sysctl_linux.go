@@ -127,9 +127,20 @@ const netconfIndex, netconfForwarding = 1, 2 // NETCONFA_* of linux/netconf.h
 // SetARPNotify sets arp_notify of a link to 1, even if /proc/sys is read-only.
 func (c *Conn) SetARPNotify(l netlink.Link) error {
 	const arpNotify = 22 // IPV4_DEVCONF_ARP_NOTIFY of linux/ip.h
+	return c.setLink("set arp_notify of link", l, ipv4Setting(arpNotify, 1))
+}
+
+// SetARPIgnore sets arp_ignore of a link, even if /proc/sys is read-only.
+func (c *Conn) SetARPIgnore(l netlink.Link, mode int) error {
+	const arpIgnore = 19 // IPV4_DEVCONF_ARP_IGNORE of linux/ip.h
+	return c.setLink("set arp_ignore of link", l, ipv4Setting(arpIgnore, mode))
+}
+
+// ipv4Setting returns the attribute that changes one of a link's settings in net/ipv4/conf.
+func ipv4Setting(setting, value int) *nlsys.RtAttr {
 	families := nlsys.NewRtAttr(unix.IFLA_AF_SPEC, nil)
-	families.AddRtAttr(unix.AF_INET, nil).AddRtAttr(unix.IFLA_INET_CONF, nil).AddRtAttr(arpNotify, nlsys.Uint32Attr(1))
-	return c.setLink("set arp_notify of link", l, families)
+	families.AddRtAttr(unix.AF_INET, nil).AddRtAttr(unix.IFLA_INET_CONF, nil).AddChild(intAttr(setting, value))
+	return families
 }
 
 // KeepAdvertisements preserves links that depend on router advertisements when IPv6
