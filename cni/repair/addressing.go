@@ -1,11 +1,14 @@
 package repair
 
 import (
+	"cmp"
 	"context"
+	"errors"
 	"fmt"
 	"net/netip"
 	"slices"
 
+	"github.com/cnikit/cnikit/cni/internal/pair"
 	"github.com/cnikit/cnikit/cni/netif"
 	"github.com/cnikit/cnikit/ipam"
 	ipamplugin "github.com/cnikit/cnikit/ipam/plugin"
@@ -25,11 +28,16 @@ type linkState struct {
 	forwards bool           // IPv4
 }
 
+// gateways returns the link's /32 and /128 addresses.
+func (l *linkState) gateways() []netip.Prefix {
+	return slices.DeleteFunc(slices.Clone(l.addrs), func(p netip.Prefix) bool { return !p.IsSingleIP() })
+}
+
 // A routedPod has the addresses that the ADD gave a pod.
 type routedPod struct {
 	alias     string
 	addresses []podAddress
-	ambiguity error // why we can't tell whether an address in the pod's namespace is a pod IP
+	ambiguity error // why we can't tell all of them
 }
 
 // A podAddress is a pod IP with its gateways, all as /32 or /128 prefixes.
@@ -64,16 +72,22 @@ func (a *addressing) subnetOf(addr netip.Addr) (_ netip.Prefix, ok bool) {
 	return netip.Prefix{}, false
 }
 
+func (a *addressing) isInRange(addr netip.Addr) bool {
+	_, ok := a.subnetOf(addr)
+	return ok
+}
+
 // isFormer reports whether the node has lost the range of an address. Another node may have it now, and a route or a
 // gateway of the range would take its packets.
 func (a *addressing) isFormer(addr netip.Addr) bool {
-	_, present := a.subnetOf(addr)
-	return !present && len(a.subnets) > 0
+	return !a.isInRange(addr) && len(a.subnets) > 0
 }
 
 // identifyPod finds a pod's IPs. The addresses in its namespace are not enough: they may belong to another interface,
 // and a pod may give itself another pod's IP. So an address needs a route through the link, or a lease. If the pod has
 // no leases, we accept a free address in the node's ranges if it is the only one of its family.
+//
+// The namespace may also lack the pod's IPs, see [addressing.hiddenIPs].
 func (a *addressing) identifyPod(
 	host *netif.Namespace, link netif.Link, node nodeState, readLeases func() (leases, error),
 ) (routedPod, error) {
@@ -89,13 +103,13 @@ func (a *addressing) identifyPod(
 	pod := routedPod{alias: link.Alias}
 	for _, addr := range inside {
 		own := slices.Contains(has.routes, hostPrefix(addr))
-		if _, inRange := a.subnetOf(addr); !own && inRange {
+		if !own && a.isInRange(addr) {
 			leases, err := readLeases()
 			holder, leased := leases.holders[addr]
 			switch {
 			case err != nil:
 				pod.ambiguity = err
-			case leased || leases.owners[self] || node.routed[hostPrefix(addr)]:
+			case leased || len(leases.byOwner[self]) > 0 || node.routed[hostPrefix(addr)]:
 				own = holder == self
 			case a.isOnlyCandidate(addr, inside):
 				own = true
@@ -108,7 +122,53 @@ func (a *addressing) identifyPod(
 			pod.addresses = append(pod.addresses, podAddress{hostPrefix(addr), a.gateways(addr, has.addrs)})
 		}
 	}
+
+	for _, addr := range a.hiddenIPs(pod, self, has, readLeases) {
+		pod.addresses = append(pod.addresses, podAddress{hostPrefix(addr), a.gateways(addr, has.addrs)})
+	}
+	if pod.ambiguity == nil && len(a.podCIDRs) > 0 && has.lostItsPod(append(pair.Hosts(pod.ips()), inside...)) {
+		_, err := readLeases()
+		pod.ambiguity = cmp.Or(err, errors.New("neither the pod's namespace nor a lease has it"))
+	}
 	return pod, nil
+}
+
+// hiddenIPs returns a pod's IPs in the families for which its namespace had none. A sandbox such as gVisor moves them
+// into its own network stack, so we take them from the leases, or else from the routes through the link.
+func (a *addressing) hiddenIPs(
+	pod routedPod, self ipam.Owner, has *linkState, readLeases func() (leases, error),
+) (hidden []netip.Addr) {
+	inUse := pair.Hosts(slices.Concat(a.subnets, a.podCIDRs, has.gateways()))
+	for _, family := range families() {
+		if slices.ContainsFunc(pair.Hosts(pod.ips()), family) || !slices.ContainsFunc(inUse, family) {
+			continue
+		}
+
+		leases, _ := readLeases() // identifyPod reports the error if it matters
+		found := keep(leases.byOwner[self], family)
+		if len(found) == 0 {
+			found = keep(keep(pair.Hosts(has.routes), family), a.isInRange)
+		}
+		hidden = append(hidden, found...)
+	}
+	return hidden
+}
+
+// lostItsPod reports whether a link lacks a route, and the addresses known of its pod don't tell to which one.
+func (l *linkState) lostItsPod(known []netip.Addr) bool {
+	known = append(pair.Hosts(l.routes), known...)
+	return len(known) == 0 || slices.ContainsFunc(families(), func(family func(netip.Addr) bool) bool {
+		return slices.ContainsFunc(pair.Hosts(l.gateways()), family) && !slices.ContainsFunc(known, family)
+	})
+}
+
+func families() []func(netip.Addr) bool {
+	return []func(netip.Addr) bool{netip.Addr.Is4, netip.Addr.Is6}
+}
+
+// keep returns the addresses that pass a test.
+func keep(addrs []netip.Addr, test func(netip.Addr) bool) []netip.Addr {
+	return slices.DeleteFunc(slices.Clone(addrs), func(addr netip.Addr) bool { return !test(addr) })
 }
 
 // isSiblingAddress reports whether other is among a pod's addresses and in the same family as addr.
@@ -119,8 +179,7 @@ func isSiblingAddress(other, addr netip.Addr, inside []netip.Addr) bool {
 // isOnlyCandidate reports whether no other address of addr's family is in one of the node's ranges.
 func (a *addressing) isOnlyCandidate(addr netip.Addr, all []netip.Addr) bool {
 	return !slices.ContainsFunc(all, func(other netip.Addr) bool {
-		_, inRange := a.subnetOf(other)
-		return inRange && other != addr && other.Is4() == addr.Is4()
+		return a.isInRange(other) && other != addr && other.Is4() == addr.Is4()
 	})
 }
 
@@ -157,12 +216,12 @@ func (a *addressing) unansweredGateways(pod podAddress, has []netip.Prefix) (una
 // leases are the leases of a network.
 type leases struct {
 	holders map[netip.Addr]ipam.Owner
-	owners  map[ipam.Owner]bool
+	byOwner map[ipam.Owner][]netip.Addr
 }
 
 // readLeases returns the leases of cnikit-ipam and host-local, and none for other IPAM plugins.
 func (a *addressing) readLeases(ctx context.Context, network string) (leases, error) {
-	all := leases{map[netip.Addr]ipam.Owner{}, map[ipam.Owner]bool{}}
+	all := leases{map[netip.Addr]ipam.Owner{}, map[ipam.Owner][]netip.Addr{}}
 	if kind := a.plugin.IPAM.Type; kind != ipamplugin.Type && kind != "host-local" {
 		return all, nil
 	}
@@ -175,7 +234,7 @@ func (a *addressing) readLeases(ctx context.Context, network string) (leases, er
 	err = store.View(ctx, func(tx ipam.ReadTx) error {
 		for r := range tx.All() { //nolint:errcheck // an unreadable lease has the zero owner
 			all.holders[r.Address] = r.Owner
-			all.owners[r.Owner] = true
+			all.byOwner[r.Owner] = append(all.byOwner[r.Owner], r.Address)
 		}
 		return nil
 	})

@@ -17,7 +17,8 @@
 // For the reference bridge plugin, it only changes the MTU and warns about faults.
 //
 // To restore a lost ptp route after a restart, it takes the pod IP from the leases of cnikit-ipam or host-local.
-// Without a lease it takes the pod's only address of that family in the node's ranges, and warns if there are several.
+// Without a lease it takes the pod's only address of that family in the node's ranges, and warns if there are several,
+// or none, as when a sandbox such as gVisor has moved them out of the namespace.
 //
 // Add the targets of a [Keeper] to an engine, and run [Keeper.Watch] beside it. Call [Keeper.SetPodCIDRs] when the Pod
 // CIDRs of the node are known or change, and write the conflist once [Keeper.Essential] has converged. Then pass the

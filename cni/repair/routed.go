@@ -141,7 +141,7 @@ func (r *routedPods) findDamage(ctx context.Context, host *netif.Namespace) (dam
 		}
 		known[link.Index] = pod
 
-		if pod.ambiguity != nil && unknown == nil {
+		if pod.ambiguity != nil && unknown == nil && isAlive(host, link) {
 			unknown = &reconcile.Finding{
 				Code: codes.PodAddressUnknown, Subject: link.Name,
 				Message: fmt.Sprintf("%s: lacks a route to its pod, whose address is unknown: %v", link.Name, pod.ambiguity),
