@@ -72,14 +72,21 @@ func (p plugin) isOur(name string) bool {
 // marksPorts reports whether the plugin sets an alias on each port of its bridge.
 func (p plugin) marksPorts() bool { return p.isOur("bridge") }
 
-// ptpCIDRs returns the Pod CIDRs from which the plugin assigns IPs, if it is our ptp.
-func (p plugin) ptpCIDRs(podCIDRs []netip.Prefix) []netip.Prefix {
-	if !p.isOur("ptp") {
+// routedCIDRs returns the Pod CIDRs from which the plugin assigns IPs, if it is ours and makes the node the pods'
+// gateway. Nothing in them lies beyond the node.
+func (p plugin) routedCIDRs(podCIDRs []netip.Prefix) []netip.Prefix {
+	onBridge := p.isOur("bridge") && (p.IsGateway || p.IsDefaultGateway)
+	if !onBridge && !p.isOur("ptp") {
 		return nil
 	}
 
 	subnets := p.subnets()
 	return slices.DeleteFunc(slices.Clone(podCIDRs), func(cidr netip.Prefix) bool {
+		// A route to the Pod CIDR would win over the bridge's route to a wider subnet.
+		isWider := func(subnet netip.Prefix) bool { return subnet.Overlaps(cidr) && subnet.Bits() < cidr.Bits() }
+		if onBridge && slices.ContainsFunc(subnets, isWider) {
+			return true
+		}
 		return len(subnets) > 0 && !slices.ContainsFunc(subnets, cidr.Overlaps)
 	})
 }

@@ -8,7 +8,7 @@
 //   - turns on that bridge's options nf_call_iptables and nf_call_ip6tables, which Services need;
 //   - restores the host-side links of [github.com/cnikit/cnikit/cni/ptp] pods, with their gateway addresses, routes and
 //     forwarding, and makes those of earlier releases answer ARP as new ones do, see [netif.Interface.AnswerARP];
-//   - keeps an unreachable route for each Pod CIDR of a ptp node, see below;
+//   - keeps an unreachable route for each Pod CIDR, see below;
 //   - removes the gateways and routes of Pod CIDRs that the node no longer has, which cuts off their pods;
 //   - gives running pods the conflist's MTU, whichever plugin has set the alias of their links.
 //
@@ -26,11 +26,12 @@
 //
 // # Unreachable routes
 //
-// ptp routes only the IPs of running pods. Packets for a deleted pod would follow the node's default route, outside the
-// tunnel and unmasqueraded, and loop if the router knows the Pod CIDR. With an unreachable route, their senders get an
-// ICMP error instead, as they do from a bridge.
+// ptp routes only the IPs of running pods, and a bridge does not exist before the node's first pod. Packets for a deleted
+// pod would follow the node's default route, outside the tunnel and unmasqueraded, and loop if the router knows the Pod
+// CIDR. With an unreachable route, their senders get an ICMP error instead.
 //
-// A Pod CIDR gets no such route while it overlaps a network on one of the host's links, or contains the host's gateway,
-// because the host would lose its neighbors there. The routes have the protocol 157, and a metric above 2^30 that
-// depends on the network's name. So any ordinary route to the same Pod CIDR wins, even over a leftover.
+// The routes have the protocol 157, and a metric above 2^30 that depends on the network's name. So any ordinary route to
+// the same Pod CIDR wins, such as the bridge's, even over a leftover. A Pod CIDR gets no such route while it overlaps
+// another network on one of the host's links, or contains the host's gateway, because the host would lose its neighbors
+// there. Nor does it get one if the bridge is not the pods' gateway.
 package repair

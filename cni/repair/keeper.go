@@ -117,7 +117,7 @@ func (k *Keeper) wantBridge() {
 
 // wantUnreachable sets the Pod CIDRs that need an unreachable route. The caller holds k.setting.
 func (k *Keeper) wantUnreachable() {
-	podCIDRs := mainPlugin(k.plugins, k.config.Bridge).ptpCIDRs(k.madeFor)
+	podCIDRs := mainPlugin(k.plugins, k.config.Bridge).routedCIDRs(k.madeFor)
 	if k.unreachable.want(podCIDRs) && k.trigger != nil {
 		k.trigger(k.unreachable)
 	}

@@ -14,8 +14,8 @@ import (
 	"github.com/cnikit/cnikit/reconcile"
 )
 
-// unreachableRoutes is the target that keeps an unreachable route for each Pod CIDR of a ptp node. ptp routes only the
-// IPs of running pods, so packets for a deleted pod would follow the default route.
+// unreachableRoutes is the target that keeps an unreachable route for each Pod CIDR. ptp routes only the IPs of running
+// pods, and a bridge does not exist before the first one, so packets for a deleted pod would follow the default route.
 //
 // Its only key is the network's name. With a key for each route, the engine could hold back the deletion of a route
 // that hides a network of the host.

@@ -21,7 +21,12 @@ func readUnreachable(metric int, podCIDRs []netip.Prefix) (s unreachableState, _
 		if r.Type == syscall.RTN_UNREACHABLE && r.Protocol == unreachableProtocol && r.Metric == metric {
 			s.routes = append(s.routes, r.Dst)
 		}
-		if direct := onLinkPart(r); slices.ContainsFunc(podCIDRs, direct.Overlaps) {
+
+		// A route to exactly a Pod CIDR, such as the bridge's, wins by its metric. Ours stays behind it, because the kernel
+		// drops or skips that one without an event when its link goes down.
+		direct := onLinkPart(r)
+		wins := slices.Contains(podCIDRs, direct) && r.Metric < metric
+		if !wins && slices.ContainsFunc(podCIDRs, direct.Overlaps) {
 			s.onLink = append(s.onLink, direct)
 		}
 	}

@@ -69,6 +69,30 @@ func TestPacketsForADeletedPodAreRefused(t *testing.T) {
 	}, "ptp")
 }
 
+func TestANodeWithoutABridgeRefusesPacketsForItsPods(t *testing.T) {
+	onNode(t, func(t *testing.T, n *node) {
+		requireRefused := func(when string) {
+			for _, cidr := range n.podCIDRs {
+				_, err := n.host.LinkTo(cidr.Addr().Next().Next())
+				require.ErrorIs(t, err, syscall.EHOSTUNREACH, when)
+			}
+		}
+		n.withDefaultRoutes()
+		stop := n.keep()
+		requireRefused("before the first pod")
+
+		first := n.attach("first")
+		n.reach(n.far, first)
+		require.NoError(t, n.check(first))
+		n.settle()
+		require.Len(t, n.unreachable(), 2, "beside the bridge")
+
+		stop()
+		n.ip("link del cni0")
+		requireRefused("at once, and without a keeper")
+	}, "bridge")
+}
+
 func TestUnreachableRoutesAreRepaired(t *testing.T) {
 	onNode(t, func(t *testing.T, n *node) {
 		n.keep()
@@ -105,11 +129,11 @@ func TestUnreachableRoutesFollowThePodCIDRs(t *testing.T) {
 		n.kind, n.network.Bridge = "bridge", "cni0"
 		n.configure("10.4.0.0/24")
 		n.keep()
-		require.Empty(t, n.unreachable(), "after a switch to the bridge")
+		require.Equal(t, []string{"10.4.0.0/24"}, n.unreachable(), "after a switch to the bridge")
 	}, "ptp")
 }
 
-func TestOnlyThePodCIDRsOfOurPTPAreUnreachable(t *testing.T) {
+func TestOnlyThePodCIDRsOfOurGatewaysAreUnreachable(t *testing.T) {
 	onNode(t, func(t *testing.T, n *node) {
 		n.keep()
 		both := []string{"10.1.0.0/24", "fd00:1::/64"}
@@ -122,6 +146,11 @@ func TestOnlyThePodCIDRsOfOurPTPAreUnreachable(t *testing.T) {
 			{`{"type": "other-ptp"}`, nil},
 			{`{"type": "cnikit-ptp", "ipam": {"type": "remote"}}`, both},
 			{`{"type": "cnikit-ptp", "ipam": {"type": "host-local", "subnet": "10.1.0.0/25"}}`, both[:1]},
+			{`{"type": "cnikit-ptp", "ipam": {"type": "host-local", "subnet": "10.1.0.0/16"}}`, both[:1]},
+			{`{"type": "bridge", "isGateway": true}`, nil},
+			{`{"type": "cnikit-bridge"}`, nil},
+			{`{"type": "cnikit-bridge", "isDefaultGateway": true}`, both},
+			{`{"type": "cnikit-bridge", "isGateway": true, "ipam": {"type": "host-local", "subnet": "10.1.0.0/16"}}`, nil},
 		} {
 			n.keeper.SetConflist([]byte(c.plugin), n.podCIDRs)
 			n.settle()
