@@ -4,6 +4,8 @@ import (
 	"fmt"
 	"net/netip"
 	"slices"
+
+	"github.com/cnikit/cnikit/internal/inet"
 )
 
 // AddressChange is a change of the addresses of an interface, for
@@ -42,15 +44,23 @@ func (e *AddressInUse) Error() string {
 func planGateways(link string, has, wanted []netip.Prefix, force bool) (AddressChange, error) {
 	var change AddressChange
 	for _, old := range has {
+		// A further address in the subnet of a gateway that is there, as for a service, takes no route from it.
+		isBeside := func(gateway netip.Prefix) bool { return slices.Contains(has, gateway) && inet.Covers(gateway, old) }
+		if slices.ContainsFunc(wanted, isBeside) {
+			continue
+		}
+
 		for _, gateway := range wanted {
-			if slices.Contains(wanted, old) || !conflictsWithGateway(old, gateway) {
+			if !conflictsWithGateway(old, gateway) {
 				continue
 			}
-			if !force {
+			if force {
+				change.Removed = append(change.Removed, old)
+				break
+			}
+			if !slices.Contains(has, gateway) {
 				return AddressChange{}, &AddressConflict{Link: link, Has: old, Wanted: gateway}
 			}
-			change.Removed = append(change.Removed, old)
-			break
 		}
 	}
 

@@ -40,10 +40,11 @@ func (i Interface) AddAddressesWith(o AddressOptions, addrs ...netip.Prefix) err
 }
 
 // SetGateways adds the gateway addresses to the interface, usually a bridge, and returns
-// the changes. An address that conflicts with them is an error of type [*AddressConflict],
-// or is removed with force: for IPv4 every other address, for IPv6 an address whose subnet
-// overlaps. Addresses of link scope never conflict. If SetGateways fails, the addresses are
-// unchanged.
+// the changes. If SetGateways fails, the addresses are unchanged.
+//
+// An IPv4 gateway conflicts with every other IPv4 address, and an IPv6 gateway with an address whose subnet overlaps.
+// force removes such an address. Without force it is an error of type [*AddressConflict], if the gateway has to be added.
+// Addresses of link scope never conflict, nor do those in the subnet of a gateway that the interface already has.
 func (i Interface) SetGateways(gateways []netip.Prefix, force bool) (AddressChange, error) {
 	link, err := i.find()
 	if err != nil {

@@ -50,6 +50,27 @@ func TestPlanGateways(t *testing.T) {
 			rule: "families do not conflict", has: []string{"10.9.0.1/24"}, wanted: []string{"fd00::1/64"},
 			added: []string{"fd00::1/64"},
 		},
+		{
+			rule: "addresses in the subnets of present gateways stay", force: true,
+			has:    []string{"10.1.0.200/24", "10.1.0.1/24", "10.1.0.201/32", "fd00::1/64", "fd00::200/64"},
+			wanted: []string{"10.1.0.1/24", "fd00::1/64"},
+		},
+		{
+			rule: "they also stay beside a new gateway", has: []string{"10.1.0.1/24", "10.1.0.200/24"},
+			wanted: []string{"10.1.0.1/24", "10.2.0.1/24"}, added: []string{"10.2.0.1/24"},
+		},
+		{
+			rule: "they conflict without their gateway", has: []string{"10.1.0.200/24"},
+			wanted: []string{"10.1.0.1/24"}, conflict: "10.1.0.200/24",
+		},
+		{
+			rule: "only a gateway that is added has conflicts", has: []string{"10.1.0.1/24", "10.9.0.1/24"},
+			wanted: []string{"10.1.0.1/24", "fd00::1/64"}, added: []string{"fd00::1/64"},
+		},
+		{
+			rule: "force removes another subnet beside a present gateway", has: []string{"10.1.0.1/24", "10.9.0.1/24"},
+			wanted: []string{"10.1.0.1/24"}, force: true, removed: []string{"10.9.0.1/24"},
+		},
 		{rule: "force removes conflicting addresses", has: []string{"10.9.0.1/24", "10.1.0.7/24", "fd09::1/64"},
 			wanted: []string{"10.1.0.1/24", "fd00::1/64"}, force: true,
 			added: []string{"10.1.0.1/24", "fd00::1/64"}, removed: []string{"10.9.0.1/24", "10.1.0.7/24"}},
