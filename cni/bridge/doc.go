@@ -97,7 +97,8 @@
 //
 // After you add a range, running containers reach it by their default route, and ipMasq masquerades that traffic. After
 // you remove one, its gateway stays until forceAddress or an agent removes it. ADD warns about it, and fails if it has
-// to add a gateway next to it or if another program created the bridge.
+// to add a gateway next to it. A further address in the subnet of a gateway that the bridge has, as for a service of the
+// host, is no conflict.
 //
 // [reference]: https://github.com/cnikit/cnikit/blob/main/docs/reference/plugins.md
 package bridge

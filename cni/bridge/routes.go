@@ -8,6 +8,7 @@ import (
 
 	"github.com/cnikit/cnikit/cni/internal/pair"
 	"github.com/cnikit/cnikit/cni/netif"
+	"github.com/cnikit/cnikit/internal/inet"
 )
 
 // addGateways adds the gateways of the container beside the gateways of the other ranges of its range sets.
@@ -19,14 +20,17 @@ func (a *attachment) addGateways(bridge netif.Link) (netif.AddressChange, error)
 
 	wanted := a.Layout.GatewaysBeside(has)
 	change, err := a.gateway.SetGateways(wanted, a.config.ForceAddress)
-	var conflict *netif.AddressConflict
-	missing := slices.ContainsFunc(wanted, func(p netip.Prefix) bool { return !slices.Contains(has, p) })
-	if errors.As(err, &conflict) && !missing && ownBridge(bridge) {
-		// A range was removed, or an agent has added one before the runtime has read the new configuration.
-		a.Log.Warn("the bridge has an address of a range that is not configured", "address", conflict.Has)
-		return netif.AddressChange{}, nil
+	if err != nil || a.config.ForceAddress || !ownBridge(bridge) {
+		return change, err
 	}
-	return change, err
+
+	// A range was removed, or an agent has added one before the runtime has read the new configuration.
+	for _, addr := range has {
+		if addr.Addr().Is4() && !inet.AnyCovers(wanted, addr) {
+			a.Log.Warn("the bridge has an address of a range that is not configured", "address", addr)
+		}
+	}
+	return change, nil
 }
 
 // subnetRoutes returns the node's routes to the subnets with a link-local gateway. The kernel derives the routes to the

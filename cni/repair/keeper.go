@@ -14,6 +14,7 @@ import (
 	"github.com/cnikit/cnikit/cni"
 	"github.com/cnikit/cnikit/cni/netif"
 	"github.com/cnikit/cnikit/internal/codes"
+	"github.com/cnikit/cnikit/internal/inet"
 	"github.com/cnikit/cnikit/internal/kernel/nl"
 	"github.com/cnikit/cnikit/internal/opaque"
 	"github.com/cnikit/cnikit/reconcile"
@@ -258,7 +259,8 @@ func (k *Keeper) Obstacles() error {
 		return err
 	}
 
-	others := without(has.gateways, want.gateways)
+	present := among(want.gateways, has.gateways)
+	others := slices.DeleteFunc(has.gateways, func(p netip.Prefix) bool { return inet.AnyCovers(present, p) })
 	if !slices.ContainsFunc(others, func(p netip.Prefix) bool { return p.Addr().Is4() }) {
 		return nil
 	}

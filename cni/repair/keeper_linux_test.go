@@ -270,6 +270,24 @@ func TestStatusFollowsTheAgent(t *testing.T) {
 	}, "ptp")
 }
 
+func TestABridgeMayHaveASecondAddressInItsSubnets(t *testing.T) {
+	onNode(t, func(t *testing.T, n *node) {
+		n.ip("link add cni0 up type bridge", "addr add 10.1.0.1/24 dev cni0", "addr add 10.1.0.200/24 dev cni0",
+			"addr add fd00:1::1/64 dev cni0 nodad", "addr add fd00:1::200/64 dev cni0 nodad")
+		n.keep()
+		require.NoError(t, n.keeper.Obstacles())
+
+		for _, force := range []bool{false, true} {
+			n.network.ForceAddress = force
+			n.configure("10.1.0.0/24", "fd00:1::/64")
+			p := n.attach(fmt.Sprint("force-", force))
+			p.Reach(netip.MustParseAddr("10.1.0.200"), netip.MustParseAddr("fd00:1::200"))
+			require.NoError(t, n.check(p))
+		}
+		require.Empty(t, n.findings())
+	}, "bridge")
+}
+
 func TestABridgeOfAnotherProgramIsOnlyReported(t *testing.T) {
 	onNode(t, func(t *testing.T, n *node) {
 		n.ip("link add cni0 type bridge")
