@@ -34,7 +34,7 @@ func Plugin() cni.Plugin[Config] {
 
 // status reports whether an ADD could succeed, as far as this can be checked now.
 func status(ctx context.Context, a *pair.Attachment, r *cni.Request[Config]) error {
-	if err := a.CheckReady(); err != nil {
+	if err := a.CheckReady(ctx); err != nil {
 		return cni.Errorf(cni.CodeNotAvailable, "%w", err)
 	}
 	if err := checkBridge(a.Node, r.Config); err != nil {
@@ -46,7 +46,8 @@ func status(ctx context.Context, a *pair.Attachment, r *cni.Request[Config]) err
 		}
 	}
 
-	return a.Status(ctx)
+	next := attachment{Attachment: a, config: r.Config}
+	return a.Status(ctx, next.fitsBridge)
 }
 
 // checkBridge refuses an interface that cannot serve as the bridge.

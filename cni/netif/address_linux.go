@@ -46,16 +46,7 @@ func (i Interface) AddAddressesWith(o AddressOptions, addrs ...netip.Prefix) err
 // force removes such an address. Without force it is an error of type [*AddressConflict], if the gateway has to be added.
 // Addresses of link scope never conflict, nor do those in the subnet of a gateway that the interface already has.
 func (i Interface) SetGateways(gateways []netip.Prefix, force bool) (AddressChange, error) {
-	link, err := i.find()
-	if err != nil {
-		return AddressChange{}, err
-	}
-	has, err := i.in.addressesWithLinkLocal(link, gateways)
-	if err != nil {
-		return AddressChange{}, err
-	}
-
-	change, err := planGateways(i.Name(), has, gateways, force)
+	link, change, err := i.planGateways(gateways, force)
 	if err != nil || change.Empty() {
 		return AddressChange{}, err
 	}
@@ -74,6 +65,27 @@ func (i Interface) SetGateways(gateways []netip.Prefix, force bool) (AddressChan
 		return AddressChange{}, err
 	}
 	return change, i.in.applyAddresses(link, change, AddressOptions{})
+}
+
+// CheckGateways returns the [*AddressConflict] that [Interface.SetGateways] would return without force. It does not
+// change anything.
+func (i Interface) CheckGateways(gateways []netip.Prefix) error {
+	_, _, err := i.planGateways(gateways, false)
+	return err
+}
+
+func (i Interface) planGateways(gateways []netip.Prefix, force bool) (netlink.Link, AddressChange, error) {
+	link, err := i.find()
+	if err != nil {
+		return nil, AddressChange{}, err
+	}
+	has, err := i.in.addressesWithLinkLocal(link, gateways)
+	if err != nil {
+		return nil, AddressChange{}, err
+	}
+
+	change, err := planGateways(i.Name(), has, gateways, force)
+	return link, change, err
 }
 
 // DeleteAddresses removes the addresses, each with the length of its subnet. It succeeds

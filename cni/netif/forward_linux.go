@@ -34,26 +34,9 @@ func (n *Namespace) KeepAdvertisements() error { return n.conn.KeepAdvertisement
 // It takes the [Namespace.Lock] when a setting must change, because concurrent writers of these
 // settings spin in the kernel until they get its lock.
 func (n *Namespace) EnableForwarding(ctx context.Context, addrs ...netip.Prefix) error {
-	if err := n.checkOpen(); err != nil {
+	off, err := n.forwardingOff(addrs)
+	if err != nil || len(off) == 0 {
 		return err
-	}
-
-	var off []string
-	for _, addr := range addrs {
-		key, family := "net/ipv4/ip_forward", unix.AF_INET
-		if addr.Addr().Is6() {
-			key, family = ipv6Forwarding, unix.AF_INET6
-		}
-		on, err := n.conn.Forwards(family, nl.AllLinks)
-		if err != nil {
-			return err
-		}
-		if !on {
-			off = append(off, key)
-		}
-	}
-	if len(off) == 0 {
-		return nil
 	}
 
 	unlock, err := n.Lock(ctx)
@@ -74,6 +57,44 @@ func (n *Namespace) EnableForwarding(ctx context.Context, addrs ...netip.Prefix)
 		}
 	}
 	return nil
+}
+
+// CheckForwarding fails if [Namespace.EnableForwarding] would have to change a setting, and cannot, as with a read-only
+// /proc/sys. It does not change anything.
+func (n *Namespace) CheckForwarding(addrs ...netip.Prefix) error {
+	off, err := n.forwardingOff(addrs)
+	if err != nil {
+		return err
+	}
+
+	for _, key := range off {
+		if err := n.conn.CheckSysctlWritable(key); err != nil {
+			return fmt.Errorf("forwarding is off, and cannot be enabled: %w; set it to 1 on the host", err)
+		}
+	}
+	return nil
+}
+
+// forwardingOff returns the sysctls that keep the namespace from forwarding the families of addrs.
+func (n *Namespace) forwardingOff(addrs []netip.Prefix) (off []string, _ error) {
+	if err := n.checkOpen(); err != nil {
+		return nil, err
+	}
+
+	for _, addr := range addrs {
+		key, family := "net/ipv4/ip_forward", unix.AF_INET
+		if addr.Addr().Is6() {
+			key, family = ipv6Forwarding, unix.AF_INET6
+		}
+		on, err := n.conn.Forwards(family, nl.AllLinks)
+		if err != nil {
+			return nil, err
+		}
+		if !on {
+			off = append(off, key)
+		}
+	}
+	return off, nil
 }
 
 // ForwardFrom makes the kernel forward IPv4 packets that arrive through these interfaces;

@@ -116,11 +116,15 @@ func (i Interface) SetGateways([]netip.Prefix, bool) (AddressChange, error) {
 	return AddressChange{}, errUnsupported
 }
 
+func (i Interface) CheckGateways([]netip.Prefix) error { return errUnsupported }
+
 func (i Interface) AnswerARP(netip.Addr, netip.Prefix) error { return errUnsupported }
 
 func (i Interface) DeleteAddresses(...netip.Prefix) error { return errUnsupported }
 
 func (i Interface) RevertAddresses(AddressChange) error { return errUnsupported }
+
+func (n *Namespace) CheckForwarding(...netip.Prefix) error { return errUnsupported }
 
 func (n *Namespace) KeepAdvertisements() error { return errUnsupported }
 

@@ -54,7 +54,8 @@ type Config struct {
 	// must exist and be up. Default: none.
 	TunnelDevice string `json:"tunnelDevice"`
 
-	// AddNeedsReady makes ADD check ReadyFile and TunnelDevice, too, and fail with code 11. Default: false.
+	// AddNeedsReady makes ADD check ReadyFile and TunnelDevice, too, and fail with code 11. Both ADD and STATUS then refuse
+	// an outdated configuration, as in package bridge. Default: false.
 	AddNeedsReady bool `json:"addNeedsReady"`
 }
 
@@ -99,10 +100,10 @@ func Plugin() cni.Plugin[Config] {
 type request = cni.Request[Config]
 
 func status(ctx context.Context, a *pair.Attachment, _ *request) error {
-	if err := a.CheckReady(); err != nil {
+	if err := a.CheckReady(ctx); err != nil {
 		return cni.Errorf(cni.CodeNotAvailable, "%w", err)
 	}
-	return a.Status(ctx)
+	return a.Status(ctx, nil)
 }
 
 func del(ctx context.Context, a *pair.Attachment, _ *request) error { return a.Del(ctx, isRouted) }

@@ -1,6 +1,7 @@
 package pair
 
 import (
+	"context"
 	"encoding/json"
 	"errors"
 	"fmt"
@@ -69,12 +70,20 @@ func (c Config) ValidateReady() error {
 
 // CheckReady reads the last report of the node agent, then checks the tunnel device: an
 // agent that has stopped cannot report that its tunnel is missing.
-func (a *Attachment) CheckReady() error {
-	_, err := a.readyReport()
-	return err
+// With AddNeedsReady, it also refuses the outdated configurations that ADD refuses.
+func (a *Attachment) CheckReady(ctx context.Context) error {
+	r, err := a.readyReport()
+	if err != nil || !a.AddNeedsReady {
+		return err
+	}
+
+	if err := a.checkPlugin(r); err != nil {
+		return err
+	}
+	return a.checkSubnets(ctx, r)
 }
 
-// readyReport is CheckReady, and also returns the report, which is zero without a ready file.
+// readyReport checks the report and the tunnel device. The report is zero without a ready file.
 func (a *Attachment) readyReport() (r report, _ error) {
 	if a.ReadyFile != "" {
 		if err := r.load(a.ReadyFile); err != nil {

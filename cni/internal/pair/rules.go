@@ -270,31 +270,3 @@ func (a *Attachment) Check(ctx context.Context) error {
 	}
 	return a.delegate.Check(ctx)
 }
-
-// Status reports whether pair and rules can be created, and runs STATUS of the IPAM plugin, if
-// configured.
-func (a *Attachment) Status(ctx context.Context) error {
-	if a.Link == netkit {
-		if err := a.Node.CheckNetkit(); err != nil {
-			return cni.Errorf(cni.CodeNotAvailable, "%w", a.explainLink(err))
-		}
-	}
-
-	if a.Masquerade || a.CheckSource {
-		err := a.openRules()
-		if err == nil && a.Masquerade {
-			err = a.rules.Masquerade.Try()
-		}
-		if err == nil && a.CheckSource {
-			err = a.rules.SourceMACs.Try()
-		}
-		if err != nil {
-			return cni.Errorf(cni.CodeNotAvailable, "ipMasq and macspoofchk need nftables: %w", err)
-		}
-	}
-
-	if err := a.notify.run(ctx, (*cni.Delegate).Status); err != nil || a.delegate == nil {
-		return err
-	}
-	return a.delegate.Status(ctx)
-}

@@ -63,6 +63,26 @@ func (c *Conn) SetSysctl(key, value string) (changed bool, err error) {
 	return changed, nil
 }
 
+// CheckSysctlWritable returns the error that [Conn.SetSysctl] would have for a missing or read-only setting.
+func (c *Conn) CheckSysctlWritable(key string) error {
+	err := c.ns.Call(func() error {
+		path, err := sysctlPath(key)
+		if err != nil {
+			return err
+		}
+
+		file, err := os.OpenFile(path, os.O_WRONLY, 0)
+		if err != nil {
+			return err
+		}
+		return file.Close()
+	})
+	if err != nil {
+		return &Error{Op: "write sysctl", Object: key, Err: stripPath(err)}
+	}
+	return nil
+}
+
 // writeSysctl writes in one system call, without creating or truncating.
 func writeSysctl(path, value string) error {
 	file, err := os.OpenFile(path, os.O_WRONLY, 0)
