@@ -90,12 +90,13 @@ func parseMAC(s string) (m MAC, reason string) {
 	return MAC(addr), ""
 }
 
-// reservedRanges returns the ranges that a Pod CIDR must not overlap. They also exclude absurdly large prefixes:
-// any IPv4 prefix shorter than /4 covers one of them.
+// reservedRanges returns the ranges that a Pod CIDR must not overlap. Linux routes all of 240.0.0.0/4 except the
+// broadcast address, and clusters use it where the private ranges are taken.
 func reservedRanges() []netip.Prefix {
 	var ps []netip.Prefix
 	for _, s := range []string{
-		"0.0.0.0/8", "127.0.0.0/8", "169.254.0.0/16", "224.0.0.0/4", "240.0.0.0/4", "::/127", "fe80::/10", "ff00::/8",
+		"0.0.0.0/8", "127.0.0.0/8", "169.254.0.0/16", "224.0.0.0/4", "255.255.255.255/32",
+		"::/127", "fe80::/10", "ff00::/8",
 	} {
 		ps = append(ps, netip.MustParsePrefix(s))
 	}

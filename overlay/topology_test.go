@@ -84,6 +84,10 @@ func TestPlanProblems(t *testing.T) {
 			"pod cidr/everything", node("x", 0, "192.0.2.9", "0.0.0.0/0", "::/0"), onA,
 			"b2 c2", overlay.BadPodCIDR, "", "reserved",
 		},
+		{
+			"pod cidr/broadcast", node("x", 0, "192.0.2.9", "255.255.255.0/24"), onA,
+			"b2 c2", overlay.BadPodCIDR, "", "255.255.255.255/32",
+		},
 		{"pod cidr/link-local", node("x", 0, "192.0.2.9", "fe80::/64"), onA, "b2 c2", overlay.BadPodCIDR, "", "fe80::/10"},
 		{"pod cidr/one bad, the other family stays",
 			node("x", 9, "192.0.2.9", "10.1.9.0/33", "fd00:1:9::/64"), onA, "b2 c2 x1",
