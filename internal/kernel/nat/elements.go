@@ -56,10 +56,11 @@ const (
 // IPVSLink has all Service IPs in kube-proxy's IPVS mode. An IP that is only there is not the node's.
 const IPVSLink = "kube-ipvs0"
 
-// Elsewhere returns an address of the same family that only a default route leads to (RFC 1112, RFC 6666).
+// Elsewhere returns an address of the same family that only a default route leads to (RFC 1112, RFC 6666). Pods
+// may use 240.0.0.0/4, but no Pod CIDR reaches up to the broadcast address.
 func Elsewhere(like netip.Addr) netip.Addr {
 	if like.Is4() {
-		return netip.MustParseAddr("240.0.0.1")
+		return netip.MustParseAddr("255.255.255.254")
 	}
 	return netip.MustParseAddr("100::1")
 }
