@@ -181,12 +181,7 @@ func (a *agent) plannedNotes() reconcile.Findings {
 
 // checkKernel checks that the kernel can be read, and accepts the rules and sysctls of a plan.
 func (a *agent) checkKernel(d *doctor.Doctor, plan reconcile.Plan) {
-	if err := unobserved(plan); err != nil {
-		d.Fail("state", reconcile.Finding{
-			Code: codes.StateUnreadable, Message: "cannot be read: " + err.Error(),
-			Fix: "the kernel needs nf_tables for firewall rules",
-		})
-	}
+	d.Fail("state", unreadableTargets(plan, a.obstacles())...)
 
 	d.Check("kernel", "accepts the rules for masquerading and for the tunnel",
 		text.Findings(codes.KernelUnsupported, "", a.backend.CheckKernel())...)
@@ -194,6 +189,27 @@ func (a *agent) checkKernel(d *doctor.Doctor, plan reconcile.Plan) {
 	d.Note("kernel", text.Findings(codes.KernelUnsupported, "", rules.CheckKernel())...)
 
 	d.Sysctls(plan, append([]string{a.description.Device}, a.opts.Filter.Inside...), a.forwardingFindings() == nil)
+}
+
+// unreadableTargets returns a finding for each cause that keeps targets from being read, unless it is one of the
+// known ones. Targets also read files, so only an error that says so is blamed on the kernel.
+func unreadableTargets(plan reconcile.Plan, known reconcile.Findings) (found reconcile.Findings) {
+	for _, t := range plan.Targets {
+		for _, cause := range text.Flatten(t.Err) {
+			f := text.Findings(codes.StateUnreadable, "", cause)[0]
+			if slices.ContainsFunc(known, func(other reconcile.Finding) bool { return text.SameCause(f, other) }) {
+				continue
+			}
+			known = append(known, f)
+
+			f.Message = t.Name + " cannot be read: " + f.Message
+			if f.Fix == "" && errors.Is(cause, errors.ErrUnsupported) {
+				f.Fix = "load the missing module, or use a kernel that has it"
+			}
+			found = append(found, f)
+		}
+	}
+	return found
 }
 
 // availableMessage names the tunnel's resources as available, or returns "" if the backend does not check them.
