@@ -208,6 +208,17 @@ func TestCheckDoubtsAnIgnoredBinDir(t *testing.T) {
 	r.require(t, "note", "runtime", finding{Code: codes.CheckSkipped, Text: []string{"/dead"}})
 
 	r = check(exitFindings, "conf_dir = '/net.d'\nbin_dir = '/elsewhere'")
-	r.require(t, "fail", "runtime", finding{Code: codes.RuntimeDirectory, Text: []string{"/elsewhere or /opt/cni/bin"}})
+	r.require(t, "fail", "runtime", finding{Code: codes.RuntimeDirectory, Text: []string{"/elsewhere", "or /opt/cni/bin"}})
 	r.require(t, "note", "runtime", doubt)
+}
+
+func TestCheckNamesADamagedKeyFileOnce(t *testing.T) {
+	t.Parallel()
+	h := newHost(t, nodeA())
+	h.put(t, "keys/wireguard.key", "damaged")
+
+	r := h.check(t, exitFindings, h.fileFlags("-backend=wireguard", "-wireguard-key-file", h.keyFile(),
+		"-wireguard-pod-ranges=10.244.0.0/16,fd00::/16")...)
+	r.require(t, "fail", "tunnel", finding{Code: codes.WireGuardKey, Subject: h.keyFile()})
+	assert.Empty(t, r.of("fail", "state"))
 }

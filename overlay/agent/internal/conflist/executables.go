@@ -256,7 +256,7 @@ func (s Settings) pluginDirs() []string {
 	if s.BinDir != "" {
 		return []string{s.BinDir}
 	}
-	return host.FindRuntime("/").BinDirs
+	return host.FindRuntime("/").Bin.All()
 }
 
 // OtherPlugin returns "ptp" for "bridge", and the reverse.
@@ -445,8 +445,8 @@ func (s Settings) MissingLoopback() reconcile.Findings {
 		return nil
 	}
 
-	if slices.Contains(runtime.BinDirs, s.BinDir) {
-		dirs = runtime.BinDirs
+	if all := runtime.Bin.All(); slices.Contains(all, s.BinDir) {
+		dirs = all
 	}
 	if host.HasPlugin("/", dirs, LoopbackType) {
 		return nil

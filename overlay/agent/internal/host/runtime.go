@@ -18,18 +18,82 @@ const DefaultBinDir = "/opt/cni/bin"
 
 // A Runtime holds the CNI settings from a container runtime's configuration.
 type Runtime struct {
-	File              string // the first file read; empty: the host has none, and the fields hold the defaults
-	ConfDirs, BinDirs []string
-	RunsLoopback      bool
-	Doubt             error // why the runtime may use other values
+	File         string // the first file read; empty: the host has none, and the fields hold the defaults
+	Unreadable   error  // of the first file that cannot be read, and may have other settings
+	Conf, Bin    Dirs
+	RunsLoopback bool
+}
 
-	// NewerBinDirs replaces BinDirs since containerd 2.4, which ignores bin_dir in the runtime plugin's table. It is nil
-	// if all versions use the same directories.
-	NewerBinDirs []string
+// Dirs are the directories that a configuration names for one purpose. If it names them more than once, the runtime's
+// version decides which value wins. The files don't show that version, so Dirs keeps all values.
+type Dirs struct {
+	fallback string // the runtime's default
+	named    []value
+	replaced bool // all versions use one of the named values instead of the default
+}
+
+// A value is the content of one key, with the place that it comes from.
+type value struct {
+	dirs   []string
+	origin string
+}
+
+// add records a key of a file, and reports whether it names a directory.
+func (d *Dirs) add(file, key string, dirs ...string) bool {
+	v := value{origin: key + " in " + file}
+	for _, dir := range dirs {
+		if dir != "" {
+			v.dirs = append(v.dirs, filepath.Clean(strings.ReplaceAll(dir, "${SNAP_DATA}", "/var/snap/microk8s/current")))
+		}
+	}
+
+	if v.dirs != nil {
+		d.named = append(d.named, v)
+	}
+	return v.dirs != nil
+}
+
+// values returns the different values that the runtime may use.
+func (d Dirs) values() (distinct []value) {
+	all := slices.Clone(d.named)
+	if !d.replaced {
+		all = append(all, value{[]string{d.fallback}, "the default"})
+	}
+
+	for _, v := range all {
+		if !slices.ContainsFunc(distinct, func(other value) bool { return slices.Equal(v.dirs, other.dirs) }) {
+			distinct = append(distinct, v)
+		}
+	}
+	return distinct
+}
+
+// All returns each directory that the runtime may use.
+func (d Dirs) All() (all []string) {
+	for _, v := range d.values() {
+		for _, dir := range v.dirs {
+			if !slices.Contains(all, dir) {
+				all = append(all, dir)
+			}
+		}
+	}
+	return all
+}
+
+// InDoubt reports whether the directories depend on the runtime's version.
+func (d Dirs) InDoubt() bool { return len(d.values()) > 1 }
+
+// String lists the values as alternatives, each with its origin.
+func (d Dirs) String() string {
+	var parts []string
+	for _, v := range d.values() {
+		parts = append(parts, fmt.Sprintf("%s (%s)", strings.Join(v.dirs, ","), v.origin))
+	}
+	return strings.Join(parts, " or ")
 }
 
 func defaultRuntime() Runtime {
-	return Runtime{ConfDirs: []string{"/etc/cni/net.d"}, BinDirs: []string{DefaultBinDir}, RunsLoopback: true}
+	return Runtime{Conf: Dirs{fallback: "/etc/cni/net.d"}, Bin: Dirs{fallback: DefaultBinDir}, RunsLoopback: true}
 }
 
 // FindRuntime reads the configuration of the first runtime that the host has. Kubernetes distributions come
@@ -61,41 +125,19 @@ func (c *Runtime) decode(file string, into any) bool {
 		_, err = toml.DecodeFile(file, into)
 	}
 	if err != nil {
-		c.Doubt = cmp.Or(c.Doubt, fmt.Errorf("%s: %w", file, err))
+		c.Unreadable = cmp.Or(c.Unreadable, fmt.Errorf("%s: %w", file, err))
 	}
 	return err == nil
 }
 
-// setDirs replaces a list, unless all new directories are empty.
-func setDirs(list *[]string, dirs ...string) {
-	var clean []string
-	for _, dir := range dirs {
-		if dir != "" {
-			clean = append(clean, filepath.Clean(strings.ReplaceAll(dir, "${SNAP_DATA}", "/var/snap/microk8s/current")))
-		}
-	}
-	if len(clean) > 0 {
-		*list = clean
-	}
-}
-
-// readCRIO reads crio.conf and then all files below crio.conf.d, by name. CRI-O brings up lo itself.
+// readCRIO reads crio.conf and all files below crio.conf.d. CRI-O brings up lo itself.
 func readCRIO(root string) Runtime {
 	c := defaultRuntime()
 	c.RunsLoopback = false
 	for _, top := range []string{"crio.conf", "crio.conf.d/"} {
 		_ = filepath.WalkDir(filepath.Join(root, "etc/crio")+"/"+top, func(path string, entry fs.DirEntry, err error) error {
-			var file struct {
-				Crio struct {
-					Network struct {
-						NetworkDir string   `toml:"network_dir"`
-						PluginDirs []string `toml:"plugin_dirs"`
-					}
-				}
-			}
-			if err == nil && !entry.IsDir() && c.decode(path, &file) {
-				setDirs(&c.ConfDirs, file.Crio.Network.NetworkDir)
-				setDirs(&c.BinDirs, file.Crio.Network.PluginDirs...)
+			if err == nil && !entry.IsDir() {
+				c.addCRIOFile(path)
 			}
 			return nil // both paths are optional
 		})
@@ -103,50 +145,50 @@ func readCRIO(root string) Runtime {
 	return c
 }
 
+func (c *Runtime) addCRIOFile(path string) {
+	var file struct {
+		Crio struct {
+			Network struct {
+				NetworkDir string   `toml:"network_dir"`
+				PluginDir  string   `toml:"plugin_dir"`
+				PluginDirs []string `toml:"plugin_dirs"`
+			}
+		}
+	}
+	if !c.decode(path, &file) {
+		return
+	}
+
+	keys := file.Crio.Network
+	if c.Conf.add(path, "network_dir", keys.NetworkDir) {
+		c.Conf.replaced = true
+	}
+	if c.Bin.add(path, "plugin_dirs", keys.PluginDirs...) {
+		c.Bin.replaced = true
+	}
+	c.Bin.add(path, "plugin_dir", keys.PluginDir) // deprecated; it does not replace the default
+}
+
 // containerdFile is the part of containerd's config.toml that affects CNI. Each version of that format has another name
-// for the CRI plugin's section.
+// for the CRI plugin's table.
 type containerdFile struct {
 	Version  int
 	Imports  []string
 	Disabled []string `toml:"disabled_plugins"`
 	Plugins  struct {
-		V1 *criSection `toml:"cri"`
-		V2 *criSection `toml:"io.containerd.grpc.v1.cri"`
-		V3 *criSection `toml:"io.containerd.cri.v1.runtime"`
+		V1 *criTable `toml:"cri"`
+		V2 *criTable `toml:"io.containerd.grpc.v1.cri"`
+		V3 *criTable `toml:"io.containerd.cri.v1.runtime"`
 	}
 }
 
-type criSection struct {
+type criTable struct {
 	CNI struct {
 		ConfDir          string   `toml:"conf_dir"`
 		BinDir           string   `toml:"bin_dir"`
 		BinDirs          []string `toml:"bin_dirs"`
 		InternalLoopback *bool    `toml:"use_internal_loopback"`
 	}
-}
-
-// section returns the CRI table that applies to the file's version, or nil. Imported files often lack a version.
-func (f containerdFile) section() *criSection {
-	switch p := f.Plugins; {
-	case f.Version >= 3:
-		return p.V3
-	case f.Version == 2:
-		return cmp.Or(p.V2, p.V3)
-	default:
-		return cmp.Or(p.V1, p.V2, p.V3)
-	}
-}
-
-// newerSection is like section, for containerd 2.4. It migrates the bin_dir of older tables, but ignores that of V3.
-func (f containerdFile) newerSection() *criSection {
-	section := f.section()
-	if section == nil || section != f.Plugins.V3 {
-		return section
-	}
-
-	newer := *section
-	newer.CNI.BinDir = ""
-	return &newer
 }
 
 // readContainerd reads files and their imports in the order of containerd: each once, breadth first.
@@ -159,10 +201,7 @@ func readContainerd(root string, patterns ...string) Runtime {
 		files = append(files, found...)
 	}
 
-	// containerd 2 merges the CRI sections of all files, whereas in containerd 1 a later one replaces the earlier ones.
-	merges := false
-	newer := defaultRuntime() // as containerd 2.4 reads the files
-	var oldTables []oldTable
+	mainVersion := 0
 	for i := 0; i < len(files); i++ {
 		var f containerdFile
 		if !c.decode(files[i], &f) {
@@ -172,21 +211,9 @@ func readContainerd(root string, patterns ...string) Runtime {
 			return defaultRuntime()
 		}
 
-		merges = merges || f.Version >= 3
-		if section := f.section(); section != nil {
-			alone := defaultRuntime()
-			alone.apply(section)
-			c.apply(section)
-			newer.apply(f.newerSection())
-			if !merges && !c.hasDirsOf(alone) {
-				c.Doubt = cmp.Or(c.Doubt,
-					fmt.Errorf("%s: replaces the directories of earlier files in containerd 1, but not in containerd 2", files[i]))
-			}
-		}
-
-		if f.Version == 3 && f.Plugins.V2 != nil {
-			oldTables = append(oldTables, oldTable{files[i], f.Plugins.V2})
-		}
+		mainVersion = cmp.Or(mainVersion, f.Version, 1)
+		f.Version = cmp.Or(f.Version, mainVersion) // imported files often lack it
+		c.addContainerdFile(files[i], f, mainVersion)
 
 		for _, path := range importPaths(root, files[i], f.Imports) {
 			if !slices.Contains(files, path) {
@@ -194,45 +221,43 @@ func readContainerd(root string, patterns ...string) Runtime {
 			}
 		}
 	}
-
-	if !slices.Equal(newer.BinDirs, c.BinDirs) {
-		c.NewerBinDirs = newer.BinDirs
-	}
-	for _, table := range oldTables {
-		c.Doubt = cmp.Or(c.Doubt, table.contradiction(c))
-	}
 	return c
 }
 
-// An oldTable is the CRI table of version 2 in a file of version 3. containerd 2.3 and later migrate it, whereas
-// earlier releases ignore it.
-type oldTable struct {
-	file    string
-	section *criSection
-}
+// addContainerdFile records the directories in all CRI tables of a file. Only the table and the keys of the file's
+// version replace the defaults, because some releases of containerd ignore the others.
+func (c *Runtime) addContainerdFile(path string, f containerdFile, mainVersion int) {
+	const newest = 3 // later versions have the same table
+	for i, table := range []*criTable{f.Plugins.V1, f.Plugins.V2, f.Plugins.V3} {
+		if table == nil {
+			continue
+		}
 
-// contradiction returns an error if the table names other directories than the rest of the configuration.
-func (t oldTable) contradiction(rest Runtime) error {
-	migrated := rest
-	migrated.apply(t.section)
-	if migrated.hasDirsOf(rest) {
-		return nil
-	}
+		keys := table.CNI
+		hasConfDir := c.Conf.add(path, "conf_dir", keys.ConfDir)
+		hasBinDir := c.Bin.add(path, "bin_dir", keys.BinDir)
+		hasBinDirs := c.Bin.add(path, "bin_dirs", keys.BinDirs...)
 
-	return fmt.Errorf(`%s: has version 3, but the old table "io.containerd.grpc.v1.cri" names other CNI directories, `+
-		`which only containerd 2.3 and later use; move them to the table "io.containerd.cri.v1.runtime"`, t.file)
-}
+		version := i + 1
+		if version != min(f.Version, newest) {
+			continue
+		}
 
-func (c *Runtime) hasDirsOf(other Runtime) bool {
-	return slices.Equal(c.ConfDirs, other.ConfDirs) && slices.Equal(c.BinDirs, other.BinDirs)
-}
+		if mainVersion < newest { // in containerd 1, a later table replaces the earlier ones as a whole
+			c.Conf.replaced, c.Bin.replaced = false, false
+		}
+		if hasConfDir {
+			c.Conf.replaced = true
+		}
+		if version == newest {
+			c.Bin.replaced = c.Bin.replaced || hasBinDirs
+		} else {
+			c.Bin.replaced = c.Bin.replaced || hasBinDir
+		}
 
-func (c *Runtime) apply(s *criSection) {
-	setDirs(&c.ConfDirs, s.CNI.ConfDir)
-	setDirs(&c.BinDirs, s.CNI.BinDirs...)
-	setDirs(&c.BinDirs, s.CNI.BinDir)
-	if s.CNI.InternalLoopback != nil {
-		c.RunsLoopback = !*s.CNI.InternalLoopback
+		if keys.InternalLoopback != nil {
+			c.RunsLoopback = !*keys.InternalLoopback
+		}
 	}
 }
 
