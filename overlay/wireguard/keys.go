@@ -134,8 +134,10 @@ func makeSecret(path string) error {
 	return storeSecret(path, secret{key: &key})
 }
 
-// tempPattern returns the name pattern for a key file that is still being written.
-func tempPattern(path string) string { return "." + filepath.Base(path) + ".*.tmp" }
+// A key file has the temporary name "." + its name + "." + random text + tempSuffix while it is being written.
+const tempSuffix = ".tmp"
+
+func tempPrefix(path string) string { return "." + filepath.Base(path) + "." }
 
 // storeSecret writes a key file, unless it exists. If two processes race, the first wins, because its key may already
 // be published.
@@ -144,37 +146,80 @@ func storeSecret(path string, s secret) error {
 		return fmt.Errorf("store key: %w", err)
 	}
 
-	complete, err := disk.Stage(path, tempPattern(path), strings.NewReader(s.key.String()+"\n"), 0o600)
+	// A running backend cannot tell our temporary file from that of a crash, and may remove it.
+	const attempts = 3
+	var err error
+	for range attempts {
+		if err = linkSecret(path, s); !errors.Is(err, fs.ErrNotExist) {
+			break
+		}
+	}
 	if err != nil {
-		return fmt.Errorf("store key: %w", err)
-	}
-
-	// Unlike a rename, a hard link never replaces an existing file.
-	if err = disk.HideTemporary(path, os.Link(complete, path)); errors.Is(err, fs.ErrExist) {
-		err = nil
-	}
-	if err := errors.Join(err, disk.Discard(complete, path)); err != nil { // Discard also syncs the directory
 		return fmt.Errorf("store key: %w", err)
 	}
 	return nil
 }
 
-// removeSecrets removes the current and the next key, and the files of interrupted writes.
-func removeSecrets(keyFile string) error {
+// linkSecret writes a temporary file and links it to path. Unlike a rename, a link never replaces an existing file.
+func linkSecret(path string, s secret) error {
+	complete, err := disk.Stage(path, tempPrefix(path)+"*"+tempSuffix, strings.NewReader(s.key.String()+"\n"), 0o600)
+	if err != nil {
+		return err
+	}
+
+	if err = disk.HideTemporary(path, os.Link(complete, path)); errors.Is(err, fs.ErrExist) {
+		err = nil
+	}
+	return errors.Join(err, disk.Discard(complete, path)) // Discard also syncs the directory
+}
+
+// removeLeftovers removes the temporary files of the current and the next key. After a crash they keep a private key,
+// which would outlive its key file.
+func removeLeftovers(keyFile string) error {
 	dir := filepath.Dir(keyFile)
 	entries, err := os.ReadDir(dir)
 	if errors.Is(err, fs.ErrNotExist) {
 		return nil
 	}
 
-	errs := []error{err}
-	begin, end, _ := strings.Cut(tempPattern(keyFile), "*")
 	for _, e := range entries {
-		path := filepath.Join(dir, e.Name())
-		interrupted := strings.HasPrefix(e.Name(), begin) && strings.HasSuffix(e.Name(), end)
-		if interrupted || path == filepath.Clean(keyFile) || path == filepath.Clean(nextOf(keyFile)) {
-			errs = append(errs, disk.Remove(path))
+		if !e.IsDir() && strings.HasPrefix(e.Name(), tempPrefix(keyFile)) && strings.HasSuffix(e.Name(), tempSuffix) {
+			err = errors.Join(err, disk.Remove(filepath.Join(dir, e.Name())))
 		}
 	}
-	return errors.Join(errs...)
+	return err
+}
+
+// removeSecrets removes all private keys. The current one goes last, so that [wasUsed] shows an unfinished removal.
+func removeSecrets(keyFile string) error {
+	if err := errors.Join(removeLeftovers(keyFile), disk.Remove(nextOf(keyFile))); err != nil {
+		return err
+	}
+	if err := disk.Remove(keyFile); err != nil {
+		return err
+	}
+	return disk.Remove(usedOf(keyFile))
+}
+
+// usedOf returns the file with the public key that a backend has last run with. After a reboot, only this file tells a
+// former key from one that [MakeKey] has prepared for a later backend.
+func usedOf(keyFile string) string { return keyFile + ".used" }
+
+// recordUse records that a backend runs with the key in keyFile.
+func recordUse(keyFile string) error {
+	current, err := readSecret(keyFile)
+	if err != nil || wasUsed(keyFile) {
+		return err
+	}
+	return disk.Replace(usedOf(keyFile), tempPrefix(keyFile)+"*"+tempSuffix, []byte(current.public()+"\n"), 0o600)
+}
+
+// wasUsed reports whether keyFile has a key that a backend has run with.
+func wasUsed(keyFile string) bool {
+	used, err := readSecret(usedOf(keyFile)) // public keys have the same format
+	if err != nil {
+		return false
+	}
+	current, err := readSecret(keyFile)
+	return err == nil && current.public() == used.key.String()
 }

@@ -120,6 +120,9 @@ func promoteNextKey(ctx context.Context, keyFile, published string) error {
 		return ctx.Err()
 	}
 
+	if err := removeLeftovers(keyFile); err != nil { // first, because the rename tells Rotate's caller that all is done
+		return fmt.Errorf("rotate key: %w", err)
+	}
 	if err := os.Rename(nextOf(keyFile), keyFile); err != nil {
 		return fmt.Errorf("rotate key: %w", err)
 	}
@@ -132,6 +135,25 @@ func (k *kernel) ownKey() string {
 		return *public
 	}
 	return ""
+}
+
+// watchKeyFiles calls changed after each change of the key files, until ctx ends. seen is their state at the start.
+func (k *kernel) watchKeyFiles(ctx context.Context, seen [2]disk.Identity, changed func()) {
+	k.tidyKeyFiles()
+	for wait.Tick(ctx, pollFiles) {
+		if written, current := k.keyWritten.Swap(false), k.keyFiles(); written || current != seen {
+			seen = current
+			k.tidyKeyFiles()
+			changed()
+		}
+	}
+}
+
+// tidyKeyFiles removes what a crash has left, and records the use of the key. It is not a part of the key's target,
+// because a full or read-only disk must not stop the tunnel.
+func (k *kernel) tidyKeyFiles() {
+	_ = removeLeftovers(k.config.KeyFile) // a rotation and Cleanup report the error
+	_ = recordUse(k.config.KeyFile)       // the target reports an unreadable key
 }
 
 // keyFiles returns a value that changes with the key files.
