@@ -34,7 +34,8 @@
 // [Config].KeyFile has the format of "wg genkey". If it is missing, the backend writes the device's key back, or
 // creates a key if there is no device. It resets loose permissions to 0600. It reports a damaged file and keeps the
 // device's key. If the file has another key, the backend uses and advertises that key immediately. Cleanup removes the
-// file.
+// file. A running backend also removes the temporary files that a crash has left beside it, and records the public key
+// in KeyFile+".used", so that [Backend.Present] recognizes a former key after a reboot.
 //
 // # Peers and endpoints
 //

@@ -172,7 +172,8 @@ func (k *kernel) requireDevice() (*hostnet.Conn, netlink.Link, error) {
 
 func (k *kernel) hasOurAlias(l netlink.Link) bool { return l.Attrs().Alias == k.config.alias() }
 
-// Present reports whether the kernel has a device, a route or the table of the backend, also of an earlier process.
+// Present reports whether the kernel has a device, a route or the table of the backend, also of an earlier process,
+// or whether the key file has a key that a backend has used. A key that [MakeKey] has only prepared does not count.
 // Like [Backend.Cleanup] it needs neither a topology nor a kernel with WireGuard.
 func (b *Backend) Present(context.Context) (present bool, _ error) {
 	k := b.kernel
@@ -188,7 +189,7 @@ func (b *Backend) Present(context.Context) (present bool, _ error) {
 	})
 
 	// One object is proof enough, so errors matter only if we found none.
-	if present || table || slices.ContainsFunc(links, k.ours) {
+	if present || table || slices.ContainsFunc(links, k.ours) || wasUsed(k.config.KeyFile) {
 		return true, nil
 	}
 	if err := errors.Join(linksErr, tableErr, err); err != nil {
@@ -206,8 +207,8 @@ func (b *Backend) Cleanup(ctx context.Context) error {
 		b.kernel.removeDevices,
 		func() error { return s.routes.Clear(ctx) },
 		func() error { return s.blackholes.Clear(ctx) },
+		func() error { return removeSecrets(b.config.KeyFile) }, // while Present still finds the guard
 		b.kernel.guard.remove,
-		func() error { return removeSecrets(b.config.KeyFile) },
 	} {
 		err := ctx.Err()
 		if err == nil {

@@ -55,14 +55,7 @@ func (b *Backend) watch(ctx context.Context, trigger func(...reconcile.Target)) 
 	helpers.Go(func() { b.pollDevice(ctx, trigger) })
 
 	files := k.keyFiles()
-	helpers.Go(func() {
-		for wait.Tick(ctx, pollFiles) {
-			if written, current := k.keyWritten.Swap(false), k.keyFiles(); written || current != files {
-				files = current
-				trigger(b.keys)
-			}
-		}
-	})
+	helpers.Go(func() { k.watchKeyFiles(ctx, files, func() { trigger(b.keys) }) })
 
 	trigger(b.Targets()...)
 	for {
