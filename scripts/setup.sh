@@ -45,7 +45,7 @@ for tier; do
 	lab) ;;
 	test) # eBPF programs of tests, the reference plugins' suites, a DHCP server (dnsmasq-base has no service)
 		needed+=(strace:strace clang:clang llvm-strip:llvm ping:iputils-ping nft:nftables dnsmasq:dnsmasq-base)
-		needed+=(busybox:busybox-static sysctl:procps setpriv:util-linux)
+		needed+=(busybox:busybox-static sysctl:procps setpriv:util-linux mkfs.ext4:e2fsprogs)
 		modules+=(internal/test/interop/go.mod)
 		;;
 	e2e) # the rest is built, see internal/test/e2e/binaries
