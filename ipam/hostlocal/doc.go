@@ -14,7 +14,7 @@
 // ignores the lock cannot take the same address. The file is prepared in <dataDir>/.cnikit/<network>, on the same file
 // system; ".cnikit" is not a valid network name. If the directory is a mount or a link to another file system, or hard
 // links are not supported, the file is created under its own name, as host-local does. File and name are on disk before
-// a call succeeds; [Options] says exactly when.
+// a call succeeds; [Options] says exactly when. The file's modification time is that of its owner's last allocation.
 //
 // # The index
 //

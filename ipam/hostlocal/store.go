@@ -13,6 +13,7 @@ import (
 	"syscall"
 	"time"
 
+	"github.com/cnikit/cnikit/internal/disk"
 	"github.com/cnikit/cnikit/internal/flock"
 	naming "github.com/cnikit/cnikit/internal/names"
 	"github.com/cnikit/cnikit/ipam"
@@ -155,6 +156,7 @@ func (s *Store) update(ctx context.Context, fn func(ipam.Tx) error) (*tx, error)
 	defer flock.Unlock(l)
 
 	t := s.begin(exclusiveLock)
+	t.updating = true
 	err = fn(t)
 	t.end()
 	return t, err
@@ -185,13 +187,17 @@ func (s *Store) rollBack(ctx context.Context, reserved []ipam.Reservation) error
 func (s *Store) Rest() time.Duration { return max(0, s.rest) }
 
 // Writable returns an error if the directory, or the directory for files being prepared,
-// cannot be written to or created because of its mode or a read-only file system. It does not
+// cannot be written to or created because of its mode, or a read-only or failed file system. It does not
 // write, so it does not detect a full file system.
 func (s *Store) Writable() error {
 	for _, dir := range []string{s.dir, s.scratch} {
 		if err := s.writable(dir); err != nil {
 			return fmt.Errorf("write to lease directory %s: %w", dir, err)
 		}
+	}
+
+	if err := disk.CheckAlive(s.lockPath()); err != nil {
+		return fmt.Errorf("write to lease directory %s: %w", s.dir, err)
 	}
 	return nil
 }

@@ -27,8 +27,8 @@ type system interface {
 	Link(from, to string) error
 	Rename(from, to string) error
 	Remove(path string) error
-	// Touch sets a directory's mtime (utimensat(2)).
-	Touch(dir string, at time.Time) error
+	// Touch sets an mtime (utimensat(2)).
+	Touch(path string, at time.Time) error
 	SyncDir(dir string) error
 }
 
@@ -54,7 +54,7 @@ func (host) Rename(from, to string) error               { return os.Rename(from,
 func (host) Remove(path string) error                   { return os.Remove(path) }
 func (host) SyncDir(dir string) error                   { return disk.SyncDir(dir) }
 
-func (host) Touch(dir string, at time.Time) error { return os.Chtimes(dir, time.Time{}, at) }
+func (host) Touch(path string, at time.Time) error { return os.Chtimes(path, time.Time{}, at) }
 
 func (host) Open(path string, flag int, mode fs.FileMode) (handle, error) {
 	f, err := os.OpenFile(path, flag|syscall.O_NONBLOCK, mode)

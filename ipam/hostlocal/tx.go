@@ -22,6 +22,7 @@ import (
 type tx struct {
 	store           *Store
 	lockedExclusive bool // the lock is exclusive, so this tx may write the index
+	updating        bool // it serves Update, not View
 	node            index.Node
 
 	loadedIndex    *index.Index // nil: not read yet
