@@ -71,7 +71,8 @@ const (
 
 // Pods and bridge
 const (
-	IPRangeFull            = "ip-range-full"            // no pod IP is free
+	IPRangeFull            = "ip-range-full"            // no pod IP is [free](#pod-ips-run-out)
+	DiskUnwritable         = "disk-unwritable"          // a directory that every ADD writes is read-only, full or broken
 	StrandedPods           = "stranded-pods"            // pods have IPs outside the node's Pod CIDRs
 	PodAddressUnknown      = "pod-address-unknown"      // the route to a ptp pod is lost, and its IP is ambiguous
 	PodCheckFailed         = "pod-check-failed"         // CHECK of a pod has failed
@@ -178,7 +179,7 @@ const (
 	PermissionDenied  = "permission-denied"  // capabilities are missing, or a directory is not writable
 	KernelUnsupported = "kernel-unsupported" // a module is missing, or the kernel refuses rules
 	InvalidConfig     = "invalid-config"     // the flags are invalid
-	StateUnreadable   = "state-unreadable"   // the kernel's state cannot be read
+	StateUnreadable   = "state-unreadable"   // the kernel's state, or a file that the agent keeps, cannot be read
 	AgentNotRunning   = "agent-not-running"  // `check` found no running agent
 	CheckSkipped      = "check-skipped"      // `check` could not test something
 )
