@@ -152,6 +152,9 @@ func (o *options) checkNetwork(ctx context.Context, d *doctor.Doctor) (usable ov
 		d.Fail("pods", a.notReady...)
 	}
 	d.Fail("plugins", a.files.RenderErrors...)
+	if !slices.ContainsFunc(d.Results, func(r doctor.Result) bool { return r.Code == codes.PermissionDenied }) {
+		d.Fail("plugins", a.files.Unwritable()...)
+	}
 
 	a.checkKernel(d, plan)
 	a.checkRoutes(d)

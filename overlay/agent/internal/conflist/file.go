@@ -60,6 +60,7 @@ type Keys struct {
 	Type, Bridge string
 	Notify       any // another plugin may use this key with any JSON type
 	Capabilities map[string]bool
+	RulesDir     string
 
 	IPAM struct {
 		Type, DataDir string

@@ -18,6 +18,7 @@ import (
 	"github.com/cnikit/cnikit/cni/install"
 	"github.com/cnikit/cnikit/internal/codes"
 	"github.com/cnikit/cnikit/internal/opaque"
+	"github.com/cnikit/cnikit/internal/wait"
 	"github.com/cnikit/cnikit/internal/watch"
 	"github.com/cnikit/cnikit/ipam"
 	"github.com/cnikit/cnikit/ipam/plugin"
@@ -26,13 +27,15 @@ import (
 	"github.com/cnikit/cnikit/reconcile"
 )
 
-// A Keeper keeps conflist and executables as targets of an engine. Only [Keeper.Usage] is safe for concurrent use.
+// A Keeper keeps conflist and executables as targets of an engine. Only [Keeper.Usage] and [Keeper.Filled] are safe for
+// concurrent use.
 type Keeper struct {
 	Settings
 	MadeFor      []netip.Prefix     // Pod CIDRs of the present conflist; nil: unknown
 	PodCIDRsFor  string             // the network's name, if our plugin takes the IPs of its pods from these
 	Subnets      []netip.Prefix     // all subnets of the desired conflist, if PodCIDRsFor is set
 	RenderErrors reconcile.Findings // why a new conflist cannot be made, while the present one still works
+	ResultDirs   []string           // where the runtime may cache the result of each ADD
 
 	log         *slog.Logger
 	target      opaque.Table[string, install.File]
@@ -49,8 +52,11 @@ type Keeper struct {
 	portsIgnored error              // why hostPort is ignored
 	full         reconcile.Findings // ranges without a free address, at the last refresh
 	missing      reconcile.Findings // missing plugins of our own entries, at the last refresh
+	unwritable   reconcile.Findings // directories that fail every ADD, at the last refresh
+	disks        host.Disks
 
-	usage atomic.Pointer[[]ipam.SetUsage]
+	usage  atomic.Pointer[[]ipam.SetUsage]
+	filled chan struct{}
 }
 
 // A rendering is a conflist with the values that it was made from.
@@ -65,7 +71,9 @@ type rendering struct {
 // loopback, because only containerd needs it.
 func NewKeeper(ctx context.Context, s Settings, log *slog.Logger, after []reconcile.Target) (_ *Keeper, err error) {
 	s.addNeedsReady = true
-	k := &Keeper{Settings: s, log: log, needed: slices.Clone(after), versions: s.newVersions()}
+	k := &Keeper{
+		Settings: s, log: log, needed: slices.Clone(after), versions: s.newVersions(), filled: make(chan struct{}, 1),
+	}
 
 	if len(s.bundled) > 0 {
 		if k.executables, err = s.newExecutables(); err != nil {
@@ -229,7 +237,10 @@ func (k *Keeper) Findings(ctx context.Context, engine reconcile.Status) reconcil
 	}
 
 	k.missing = slices.Concat(k.inspected.own, k.loopbackFindings(engine))
-	found := slices.Concat(k.fullRanges(ctx, present), k.inspected.others, k.missing, k.lowered, k.ignoredLimits())
+	k.unwritable = k.unwritableDirs(k.inspected.written)
+	found := slices.Concat(
+		k.fullRanges(ctx, present), k.unwritable, k.inspected.others, k.missing, k.lowered, k.ignoredLimits(),
+	)
 
 	before := k.portsIgnored
 	k.portsIgnored = k.IgnoredPorts()
@@ -242,8 +253,11 @@ func (k *Keeper) Findings(ctx context.Context, engine reconcile.Status) reconcil
 	return found
 }
 
-// An inspection has the findings about the runtime's directories: for our own plugins, and for all else.
-type inspection struct{ own, others reconcile.Findings }
+// An inspection has what follows from the conflist and the runtime's directories.
+type inspection struct {
+	own, others reconcile.Findings // about our own plugins, and about all else
+	written     []writtenDir
+}
 
 func (k *Keeper) inspect(present File) *inspection {
 	own := k.wanted
@@ -253,14 +267,16 @@ func (k *Keeper) inspect(present File) *inspection {
 
 	foreign, invalid := k.foreignPlugins(own)
 	return &inspection{
-		own:    k.missingPlugins(own),
-		others: slices.Concat(k.Precedence(), k.foreignFindings(foreign), invalid, k.portsNote(own, foreign)),
+		own:     k.missingPlugins(own),
+		others:  slices.Concat(k.Precedence(), k.foreignFindings(foreign), invalid, k.portsNote(own, foreign)),
+		written: k.writtenDirs(own),
 	}
 }
 
-// Blockers returns those of the last findings that a new agent or template may have caused, and RenderErrors.
+// Blockers returns those of the last findings that a new agent or template may have caused or that need a repair of the
+// host before any pod starts, and RenderErrors.
 func (k *Keeper) Blockers() reconcile.Findings {
-	return slices.Concat(k.missing, k.RenderErrors)
+	return slices.Concat(k.missing, k.unwritable, k.RenderErrors)
 }
 
 // HostPorts describes whether hostPort works, because runtimes do not report that.
@@ -273,6 +289,9 @@ func (k *Keeper) HostPorts() string {
 
 // Usage returns how full the IP range sets were at the last call of [Keeper.Findings].
 func (k *Keeper) Usage() []ipam.SetUsage { return *cmp.Or(k.usage.Load(), new([]ipam.SetUsage)) }
+
+// Filled returns a channel that signals when [Keeper.Findings] has found a full range.
+func (k *Keeper) Filled() <-chan struct{} { return k.filled }
 
 // leasesTimeout limits how long a round waits for the lease lock, which a hung plugin may hold.
 const leasesTimeout = 250 * time.Millisecond
@@ -303,6 +322,7 @@ func (k *Keeper) fullRanges(ctx context.Context, present File) reconcile.Finding
 			Message: fmt.Sprintf("%s: all pod IPs are in use, so new pods cannot start", full.Ranges),
 			Fix:     "delete pods, look for stale leases in " + k.DataDir + ", or give the node a larger Pod CIDR",
 		}}
+		wait.Notify(k.filled)
 	case !errors.Is(err, context.DeadlineExceeded):
 		k.full = nil // STATUS reports other errors
 	}

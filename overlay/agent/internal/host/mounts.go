@@ -19,6 +19,8 @@ type Mount struct {
 
 	root  string // the mounted directory within its file system; it follows a rename, and shows a deletion
 	point string
+
+	readOnlyView bool // only this mount is read-only, and others of its file system may be writable
 }
 
 // MountOf returns the mount that contains a directory, or would contain it if it existed.
@@ -70,7 +72,11 @@ func readMounts() Mounts {
 			propagates := slices.ContainsFunc(fields[6:end], func(tag string) bool {
 				return strings.HasPrefix(tag, "shared:") || strings.HasPrefix(tag, "master:")
 			})
-			all[fields[0]] = Mount{Kind: fields[end+1], Propagates: propagates, root: fields[3], point: fields[4]}
+			ofMount, ofFileSystem := fields[5], fields[len(fields)-1] // options, which start with ro or rw
+			all[fields[0]] = Mount{
+				Kind: fields[end+1], Propagates: propagates, root: fields[3], point: fields[4],
+				readOnlyView: strings.HasPrefix(ofMount, "ro") && strings.HasPrefix(ofFileSystem, "rw"),
+			}
 		}
 	}
 	return all

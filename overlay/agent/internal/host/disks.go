@@ -1,0 +1,40 @@
+package host
+
+import (
+	"errors"
+	"path/filepath"
+	"syscall"
+
+	"github.com/cnikit/cnikit/internal/disk"
+)
+
+// Disks finds out whether the plugins can write to the node's directories. The zero value is ready for use.
+type Disks struct {
+	wasWritable map[string]bool
+}
+
+// Check returns the errno with which the creation of a file in a directory would fail, or nil if it would succeed or
+// the agent cannot tell. withContent is false for an empty file.
+func (d *Disks) Check(dir string, withContent bool) error {
+	err := disk.CheckWritable(dir)
+	if err == nil {
+		err = disk.CheckAlive(filepath.Join(dir, "lock")) // every directory of leases has this file
+	}
+
+	// The agent's container may mount the directory read-only, or lack it and have a read-only root.
+	if errors.Is(err, syscall.EROFS) && !d.wasWritable[dir] && MountOf(dir).readOnlyView {
+		return nil
+	}
+	if errors.Is(err, syscall.EACCES) { // the plugins have all privileges
+		return nil
+	}
+	if err != nil {
+		return err
+	}
+
+	if d.wasWritable == nil {
+		d.wasWritable = map[string]bool{}
+	}
+	d.wasWritable[dir] = true
+	return disk.CheckSpace(nearestDir(dir), withContent)
+}
