@@ -18,9 +18,7 @@ import (
 	"github.com/cnikit/cnikit/cni/chain"
 	"github.com/cnikit/cnikit/cni/netif"
 	"github.com/cnikit/cnikit/ipam"
-	"github.com/cnikit/cnikit/ipam/hostlocal"
 	"github.com/cnikit/cnikit/ipam/orphan"
-	"github.com/cnikit/cnikit/ipam/plugin"
 	"github.com/cnikit/cnikit/overlay/agent/internal/cli"
 	"github.com/cnikit/cnikit/overlay/agent/internal/conflist"
 	"github.com/cnikit/cnikit/overlay/agent/internal/host"
@@ -160,8 +158,8 @@ func marksLinks(p conflist.Keys, network string, links []netif.Link) bool {
 // leaseDirs returns the data directories of the IPAM plugins that use the format of host-local.
 func leaseDirs(list *chain.List) (dirs []string) {
 	for _, p := range keysOf(list) {
-		if p.IPAM.Type == plugin.Type || p.IPAM.Type == "host-local" {
-			dirs = append(dirs, cmp.Or(p.IPAM.DataDir, hostlocal.DefaultDataDir))
+		if dir := p.LeaseDir(); dir != "" {
+			dirs = append(dirs, dir)
 		}
 	}
 	return slices.Compact(dirs)

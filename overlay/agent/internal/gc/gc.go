@@ -2,7 +2,7 @@
 //
 // The CNI specification forbids a GC during an ADD, and only the runtime can keep the two apart: a GC would free the
 // IP of a pod that starts after the listing. So the agent sends a DEL for each stale attachment, and a GC only if the
-// operator promises that no pods are starting.
+// operator promises that no pods are starting. While a range is full, a [Reclaimer] frees leases without either.
 package gc
 
 import (

@@ -120,6 +120,17 @@ func RoutedVia(link string) map[netip.Prefix]bool {
 	return found
 }
 
+// RoutedHosts returns the single IPs that the host routes to a link.
+func RoutedHosts(link netif.Link) (addrs []netip.Addr) {
+	routes, _ := read(func(ns *netif.Namespace) ([]netif.Route, error) { return ns.On(link).Routes() }) // it may be gone
+	for _, r := range routes {
+		if r.Dst.IsSingleIP() {
+			addrs = append(addrs, r.Dst.Addr())
+		}
+	}
+	return addrs
+}
+
 // PodAddresses returns the IPs of the pod behind a link; none if the pod is starting or has ended.
 func PodAddresses(link string) []netip.Addr {
 	addrs, _ := read(func(ns *netif.Namespace) ([]netip.Addr, error) { return ns.PeerAddresses(link) })
