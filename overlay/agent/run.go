@@ -168,6 +168,7 @@ func (a *agent) addTargets(ctx context.Context) (err error) {
 	if a.files, err = conflist.NewKeeper(ctx, o.files, a.log, essential); err != nil {
 		return err
 	}
+	a.files.ResultDirs = o.gc.ResultDirs()
 
 	a.reporter = &status.Reporter{
 		Node: o.Node, Device: a.description.Device, Path: o.StatusFile, Log: a.log, Share: a.shareReport,
@@ -331,6 +332,7 @@ func (a *agent) parts() map[string]func(context.Context) error {
 		"rules":   func(ctx context.Context) error { return a.rules.Watch(ctx, a.trigger) },
 		"files":   func(ctx context.Context) error { return install.WatchFiles(ctx, a.log, files) },
 		"status":  a.keepFresh,
+		"leases":  a.reclaimLeases,
 		"http":    a.serveHTTP,
 		"socket":  a.serveControl,
 		"plugins": a.servePlugins,
