@@ -19,6 +19,10 @@ const (
 	PrioritySNAT   = 100
 )
 
+// PriorityMasquerade follows the host's own SNAT rules, so that they win: the kernel keeps a connection's first
+// translation. iptables has the priority 100, and firewalld 110.
+const PriorityMasquerade = 1000
+
 // A Table is the desired layout of a table, with a connection to it. It is not safe for concurrent use.
 type Table struct {
 	Conn   *nft.Conn
@@ -84,6 +88,24 @@ func (t *Table) surplusChains() (names []string, err error) {
 	return names, nil
 }
 
+// MovedChains returns the chains that exist in the kernel with another hook or priority. Their rules may be right.
+func (t *Table) MovedChains() (names []string, err error) {
+	for name, want := range t.Chains {
+		if want.Hook == (nft.Hook{}) {
+			continue
+		}
+
+		have, exists, err := t.Conn.Chain(name)
+		if err != nil {
+			return nil, err
+		}
+		if exists && have.Hook != want.Hook {
+			names = append(names, name)
+		}
+	}
+	return names, nil
+}
+
 // Differing compares chains with the rules read from a table. It returns the first chain that differs, or "".
 func Differing(chains map[string]nft.Chain, rules []nft.Rule) string {
 	return differingBy(nft.Rule.Equal, chains, rules)
@@ -128,9 +150,10 @@ func (t *Table) InForce() (bool, error) {
 	header, tableErr := t.Conn.Header()
 	chains, chainErr := t.Conn.Chains(slices.Collect(maps.Keys(t.Chains))...)
 	drops := slices.ContainsFunc(slices.Collect(maps.Values(chains)), func(c nft.Chain) bool { return c.Drops })
-	surplus, err := t.surplusChains()
+	surplus, surplusErr := t.surplusChains()
+	moved, err := t.MovedChains()
 
-	return !header.Dormant && !drops && len(surplus) == 0, errors.Join(tableErr, chainErr, err)
+	return !header.Dormant && !drops && len(surplus)+len(moved) == 0, errors.Join(tableErr, chainErr, surplusErr, err)
 }
 
 // Rewrite creates the missing objects, replaces the rules and deletes unused chains, in one transaction. It switches a
@@ -138,26 +161,26 @@ func (t *Table) InForce() (bool, error) {
 func (t *Table) Rewrite() error {
 	header, err := t.Conn.Header()
 	if header.Dormant {
-		err = t.declare(nft.Table{})
+		b := t.Conn.Batch()
+		b.Declare(nft.Table{})
+		err = b.Commit()
 	}
 	if err != nil {
 		return err
 	}
 
-	surplus, err := t.surplusChains()
-	if err != nil {
-		return err
-	}
-	return t.declare(nft.Table{Sets: t.Sets, Chains: t.Chains}, surplus...)
-}
-
-func (t *Table) declare(content nft.Table, deleted ...string) error {
 	return Change(t.Conn, func(b *nft.Batch) error {
-		b.Declare(content)
-		for _, name := range deleted {
+		surplus, surplusErr := t.surplusChains()
+		moved, err := t.MovedChains()
+
+		for _, name := range moved { // the kernel cannot change a hook
 			b.DeleteChain(name)
 		}
-		return nil
+		b.Declare(nft.Table{Sets: t.Sets, Chains: t.Chains})
+		for _, name := range surplus {
+			b.DeleteChain(name)
+		}
+		return errors.Join(surplusErr, err)
 	})
 }
 
