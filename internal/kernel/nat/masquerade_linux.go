@@ -14,7 +14,7 @@ import (
 )
 
 // Masquerade SNATs packets that leave a network to the IP of the node's outgoing interface. Packets to the network
-// itself and to multicast groups are not changed.
+// itself and to multicast groups are not changed, and the host's own SNAT rules come first.
 type Masquerade struct{ *table }
 
 // Missing returns the tables of attachments that the namespace of the calling thread certainly does not have.
@@ -108,9 +108,10 @@ func (m *Masquerade) Delete(o Owner) error {
 	return errors.Join(m.DeleteOwn(o), m.deleteReferenceMasquerade(o))
 }
 
-// layOutMasquerade adds the sets and rules.
+// layOutMasquerade adds the sets and rules. Earlier releases gave the chain the priority srcnat. They compare only its
+// rules, so their ADD and CHECK work with it after a rollback.
 func (t *table) layOutMasquerade() {
-	post := t.Chain("postrouting", nft.NAT(nft.Postrouting, ruleset.PrioritySNAT))
+	post := t.Chain("postrouting", nft.NAT(nft.Postrouting, ruleset.PriorityMasquerade))
 	for _, f := range ruleset.Families() {
 		exempt := "exempt" + f.Name
 		multicast := nft.RangeKeys([]Range{RangeOf(f.Multicast)}, f.Multicast.Addr().BitLen())

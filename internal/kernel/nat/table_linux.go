@@ -105,11 +105,17 @@ func (t *table) checkRules() error {
 		"wait for the node agent to repair it, or restart the container", name, t.Conn.Name)
 }
 
-// ensureRules writes the table unless it has exactly its rules.
+// ensureRules writes the table unless it has exactly its rules, at their hooks.
 func (t *table) ensureRules() error {
 	rules, err := t.Conn.Rules("")
-	if err != nil || ruleset.Differing(t.Chains, rules) == "" {
+	if err != nil {
 		return err
+	}
+
+	if ruleset.Differing(t.Chains, rules) == "" {
+		if moved, err := t.MovedChains(); len(moved) == 0 {
+			return err
+		}
 	}
 
 	t.created = t.created || len(rules) == 0
