@@ -3,7 +3,6 @@ package filter
 import (
 	"encoding/binary"
 	"fmt"
-	"net/netip"
 	"slices"
 
 	"golang.org/x/sys/unix"
@@ -25,7 +24,6 @@ func (t *table) layOut() {
 	output := t.Chain("output", nft.Filter(nft.Output, ruleset.PriorityRaw))
 	input := t.Chain("input", nft.Filter(nft.Input, ruleset.PriorityFilter))
 	forward := t.Chain("forward", nft.Filter(nft.Forward, ruleset.PriorityFilter))
-	post := t.Chain("postrouting", nft.NAT(nft.Postrouting, ruleset.PrioritySNAT))
 
 	// These chains receive the packets to any of the tunnels.
 	toNode, through := t.Chain("tunnel_input", nft.Hook{}), t.Chain("tunnel_forward", nft.Hook{})
@@ -50,12 +48,8 @@ func (t *table) layOut() {
 		}
 	}
 
-	t.translateOthers(post)
-	if !t.config.keepSources {
-		t.masquerade(post)
-	}
-
 	t.OmitEmpty(prerouting, output, input, forward)
+	t.layOutNAT()
 }
 
 // tunnels returns the configured tunnel and the others in use. A tunnel for IPv6-in-IP also covers IPv4-in-IP.
@@ -238,70 +232,6 @@ func (t *table) excludeUnknownSources(toNode ruleset.Chain) {
 		toNode.Rule("record unknown nodes", unknown, nft.Remember(unknownSourcesSet+f.Name, f.Source))
 		toNode.Rule(dropUnknownSources, unknown, nft.Drop())
 	}
-}
-
-// masquerade adds the rules that translate the source of packets from pods to addresses outside the cluster.
-func (t *table) masquerade(post ruleset.Chain) {
-	for i, f := range ruleset.Families() {
-		for _, to := range t.podLookups(i, f.Dest) {
-			post.Rule("keep the source of packets to "+to.comment, f.Only(), to.matches(), nft.Return())
-		}
-		post.Rule("keep the source of packets to set "+exemptGroup.set(f), inGroup(exemptGroup, f, f.Dest), nft.Return())
-
-		if t.config.authenticated {
-			t.reservePort(post, i, t.config.tunnel.Port)
-		}
-		t.reservePort(post, i, t.config.secondPort)
-
-		t.followRoutes(post, i)
-		for _, of := range t.podLookups(i, f.Source) {
-			post.Rule("masquerade the rest", f.Only(), of.matches(), nft.Masquerade())
-		}
-	}
-}
-
-// reservePort keeps masquerading from giving a tunnel's port to a pod that sends from that port to a node.
-// Connection tracking would then pass that node's tunnel packets to the pod.
-func (t *table) reservePort(post ruleset.Chain, family, port int) {
-	f, own := ruleset.Families()[family], t.config.address
-	if port == 0 || !own.IsValid() || ruleset.FamilyOf(own) != family {
-		return
-	}
-
-	fromPort := slices.Concat(nft.Is(nft.Protocol, unix.IPPROTO_UDP), nft.Is(nft.SourcePort, portBytes(port)...))
-	for _, of := range t.podLookups(family, f.Source) {
-		post.Rule("keep the port of the tunnel from "+of.comment, fromPort, inGroup(nodeGroup, f, f.Dest), of.matches(),
-			nft.RandomSNAT(f.Proto, own))
-	}
-}
-
-// followRoutes adds SNAT rules for the preferred source addresses of a family's routes, which masquerading ignores.
-// The family is an index into [ruleset.Families].
-func (t *table) followRoutes(post ruleset.Chain, family int) {
-	f := ruleset.Families()[family]
-	routes := slices.DeleteFunc(slices.Clone(t.config.sources), func(r sourceRoute) bool {
-		return ruleset.FamilyOf(r.To.Addr()) != family
-	})
-	if len(routes) == 0 {
-		return
-	}
-
-	post.Rule("keep the source of packets that are not of pods", f.Only(), t.notOfPods(family), nft.Return())
-	for _, r := range routes {
-		to := f.Only()
-		if r.To.Bits() > 0 {
-			to = append(to, nft.Within(f.Dest, r.To)...)
-		}
-		post.Rule("use the source of the route to "+r.To.String(),
-			to, leavesOn(r.Link), translateSource(f, r.Source))
-	}
-}
-
-func translateSource(f ruleset.Family, to netip.Addr) nft.Expr {
-	if !to.IsValid() {
-		return nft.Masquerade()
-	}
-	return nft.SNAT(f.Proto, to)
 }
 
 // A podLookup looks up an address in one of the Pod CIDR sets.

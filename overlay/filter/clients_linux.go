@@ -20,12 +20,10 @@ const dropUntranslated = "drop routed clients that the peer would refuse"
 const kubeProxyMark = 0x4000
 
 // translateOthers gives the tunnel address to sources that are not pods, so that the replies return through the tunnel.
-func (t *table) translateOthers(post ruleset.Chain) {
-	// Without these two chains the outcome is the same: kube-proxy selects the same address, and the peer drops the
-	// client's packets.
-	before := t.Chain("before_postrouting", nft.NAT(nft.Postrouting, ruleset.PrioritySNAT-1))
-	after := t.Chain("after_postrouting", nft.NAT(nft.Postrouting, ruleset.PrioritySNAT+1))
-
+//
+// Without its rules before and after post the outcome is the same: kube-proxy selects the same address, and the peer
+// drops the client's packets.
+func (t *table) translateOthers(before, post, after ruleset.Chain) {
 	for _, own := range t.config.translatedTo {
 		family := ruleset.FamilyOf(own.Addr())
 		f := ruleset.Families()[family]
@@ -54,7 +52,6 @@ func (t *table) translateOthers(post ruleset.Chain) {
 			after.Rule(dropUntranslated, client, nft.Drop())
 		}
 	}
-	t.OmitEmpty(before, after)
 
 	if node := t.config.masqueradedNode; node.IsValid() {
 		post.Rule("let replies to the node pass its strict rp_filter", ruleset.Families()[0].Only(),

@@ -236,7 +236,7 @@ func TestOlderConnectionsKeepTheirSourceUntilTheTunnelEncrypts(t *testing.T) {
 
 	// The removal of this flow shows that the agent has looked at all.
 	s.a.stop()
-	s.a.ns.Exec("", "nft", "flush chain inet cnikit_overlay_cnikit postrouting")
+	s.a.ns.Exec("", "nft", "flush chain inet cnikit_overlay_cnikit last_postrouting")
 	pod, outside := listen(t, s.a.pod, "", 0), listen(t, s.outside, outside4, 0)
 	exchange(t, pod, outside, []byte("x"))
 	s.a.start(filter.Config{TranslateSources: true})

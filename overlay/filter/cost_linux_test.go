@@ -44,7 +44,8 @@ func (n *node) visits(sizes string) func() map[string]int {
 	return func() map[string]int {
 		counts := map[string]int{}
 		for _, r := range n.listRules() {
-			if r.Comment == "probe" && r.Chain != "postrouting" { // only the first packet of a flow passes that chain
+			isNAT := strings.HasSuffix(r.Chain, "postrouting") // only the first packet of a flow passes these chains
+			if r.Comment == "probe" && !isNAT {
 				if packets := r.Expr[1].Counter.Packets; packets > 0 {
 					counts[r.Chain] += packets
 				}

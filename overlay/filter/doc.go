@@ -14,7 +14,8 @@
 //
 //   - Packets from pods to addresses outside of the cluster get the source address that the node's own packets have:
 //     the source of their route in the main table, or else an address of its interface. Pods of all nodes see each
-//     other's addresses, and so do the destinations in [Config].KeepSource. Other nodes are outside.
+//     other's addresses, and so do the destinations in [Config].KeepSource. Other nodes are outside. The host's own
+//     SNAT and MASQUERADE rules come first, but its ACCEPT exempts nothing.
 //   - With [Config].TranslateSources or an encrypted tunnel, connections that enter the tunnel and don't come from pods
 //     get the tunnel's address, so that their replies return through it. Otherwise only those from the node's address
 //     do, on a node whose uplink has a strict rp_filter, which would drop the replies.

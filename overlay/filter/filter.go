@@ -231,9 +231,12 @@ func New(b overlay.Backend, c Config) (*Backend, error) {
 
 // exemptMembers returns the destinations that are not masqueraded: the prefixes, multicast and broadcast. It omits
 // prefixes that others contain, because the ranges of an nftables set must not overlap.
+//
+// It adds the unspecified addresses, which no packet has as its destination. Earlier releases remove them, and so turn
+// off the chain that masquerades.
 func exemptMembers(prefixes []netip.Prefix) (members []member) {
 	prefixes = slices.Clone(prefixes)
-	for _, p := range []string{"224.0.0.0/4", "255.255.255.255/32", "ff00::/8"} {
+	for _, p := range []string{"224.0.0.0/4", "255.255.255.255/32", "ff00::/8", "0.0.0.0/32", "::/128"} {
 		prefixes = append(prefixes, netip.MustParsePrefix(p))
 	}
 

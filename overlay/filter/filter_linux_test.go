@@ -346,7 +346,7 @@ func TestRulesAreRepairedAndRemoved(t *testing.T) {
 	for _, damage := range []string{
 		"flush table TABLE", "delete table TABLE", "flush set TABLE blocks4", "delete element TABLE peers4 { 192.0.2.2 }",
 		"add element TABLE peers4 { 192.0.2.9 }", "add element TABLE pods4 { 192.0.2.7-192.0.2.9, 255.0.0.0/8 }",
-		"flush chain TABLE postrouting", "insert rule TABLE input drop",
+		"flush chain TABLE last_postrouting", "insert rule TABLE input drop",
 	} {
 		s.a.ns.Exec("", "nft", strings.ReplaceAll(damage, "TABLE", "inet cnikit_overlay_cnikit"))
 		s.a.eventually(damage, func() bool { return strings.Contains(s.a.ruleset(), want) })

@@ -103,7 +103,7 @@ func TestChangesNeedAnIncrementalBackend(t *testing.T) {
 }
 
 func TestEditedRulesAreRepaired(t *testing.T) {
-	const chain = " inet cnikit_overlay_cnikit postrouting "
+	const chain = " inet cnikit_overlay_cnikit last_postrouting "
 	s := newSite(t, filter.Config{})
 	want := s.a.ruleset()
 	for _, edit := range []string{"accept", "meta nfproto ipv4 ip saddr @pods4 masquerade random"} {
