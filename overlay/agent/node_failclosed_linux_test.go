@@ -15,15 +15,12 @@ func TestWireGuardWarnsUntilItHasAllPodRanges(t *testing.T) {
 	a := c.hosts[0]
 	a.do(t, "ip route add default via 192.0.2.2")
 	c.publishKeys(t)
-	c.start(t, "-backend=wireguard")
+	c.start(t, "-backend=wireguard", "-wireguard-pod-ranges=10.244.0.0/16")
 
-	missing := finding{Code: codes.WireGuardNoPodRange, Subject: "10.244.1.0/24", Text: []string{"podRanges"}}
+	missing := finding{Code: codes.WireGuardNoPodRange, Subject: "fd00:1::/64", Text: []string{"podRanges"}}
 	a.awaitOnlyFindings(t, missing)
 	a.awaitPage(t, strictProbe, "200 OK")
-	a.check(t, exitOK).require(t, "note", "agent", missing)
-
-	a.restart(t, "-backend=wireguard", "-wireguard-pod-ranges=10.244.0.0/16")
-	a.awaitOnlyFindings(t, finding{Code: codes.WireGuardNoPodRange, Subject: "fd00:1::/64"})
+	a.check(t, exitFindings).require(t, "fail", "agent", missing)
 
 	a.restart(t, "-backend=wireguard", "-wireguard-pod-ranges=10.244.0.0/16,fd00::/24")
 	a.awaitNoFindings(t)

@@ -40,7 +40,7 @@ func overheadOver(underlay netip.Addr) int {
 	return overhead4
 }
 
-// Config configures a [Backend]. The zero value is a working default.
+// Config configures a [Backend]. It needs PodRanges or ReceiveOnly; the other fields have working defaults.
 type Config struct {
 	Device  string // name of the device; default [DefaultDevice]
 	Port    int    // UDP port on which this node receives; default [DefaultPort]; nodes may have different ports
@@ -53,9 +53,9 @@ type Config struct {
 	// path MTU discovery.
 	MinimumMTU bool
 
-	// PodRanges are the prefixes from which all nodes get their Pod CIDRs. They are optional, and must not contain
-	// anything else. Without them, packets for a node that the topology lacks (not yet, not any more, or because of a
-	// problem) follow the host's other routes, unencrypted.
+	// PodRanges are the prefixes from which all nodes get their Pod CIDRs. They must not contain anything else,
+	// because the backend drops packets for the addresses in them that belong to no node of the topology. These would
+	// otherwise follow the host's other routes, unencrypted. Only a backend with ReceiveOnly needs none.
 	PodRanges []netip.Prefix
 
 	// Keepalive is the time between two packets to an idle peer, in whole seconds. The default is 25 s behind NAT and
@@ -64,7 +64,7 @@ type Config struct {
 
 	// ReceiveOnly is for migrating from or to another backend, which runs beside this one and sends the pod traffic.
 	// The node accepts packets from its peers, but has no routes, blackholes or guard, and removes those of an
-	// earlier run. It does not encrypt its own packets.
+	// earlier run. It does not encrypt its own packets. Such a backend also serves for [Backend.Cleanup].
 	ReceiveOnly bool
 
 	// Userspace is the path of wireguard-go, for tests and for kernels without WireGuard; empty: the kernel's device.
@@ -131,6 +131,9 @@ func (c Config) Validate() error {
 	refuse(c.MTU != 0 && (c.MTU < hostnet.MinIPv6MTU || c.MTU > 65535-overhead6), "mtu", c.MTU,
 		"not an MTU that IPv6 and WireGuard can use",
 		fmt.Sprintf("use %d to %d, or 0 to follow the underlay", hostnet.MinIPv6MTU, 65535-overhead6))
+	refuse(len(c.PodRanges) == 0 && !c.ReceiveOnly, "podRanges", `""`,
+		"is empty, so packets for the pods of an unknown or deleted node would leave unencrypted",
+		"list the ranges from which nodes get their Pod CIDRs, such as 10.244.0.0/16")
 	for _, p := range c.PodRanges {
 		refuse(!isNetwork(p) || p.Bits() == 0, "podRanges", p, "not a valid pod range",
 			"write a network address and a length, such as 10.244.0.0/16")

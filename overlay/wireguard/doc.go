@@ -3,7 +3,8 @@
 //
 // Start with [New]. Like each backend it provides targets for an engine, and does not run by itself:
 //
-//	backend, err := wireguard.New(wireguard.Config{})
+//	ranges := []netip.Prefix{netip.MustParsePrefix("10.244.0.0/16")}
+//	backend, err := wireguard.New(wireguard.Config{PodRanges: ranges})
 //	…
 //	err = overlay.Run(ctx, source, backend, options)
 //
@@ -21,8 +22,9 @@
 //   - peers: one for each node with a usable key. It may send from its Pod CIDRs and from its own addresses.
 //   - routes: each Pod CIDR of another node leads to the device, with the metric 500, even if the node lacks a key.
 //     The path of a peer does not count: the backend does not write direct routes.
-//   - blackholes: a second route for each of these Pod CIDRs, with the metric 501, which outlasts the device.
-//   - guard: the nftables table "inet cnikit_wireguard_NETWORK" drops packets for these Pod CIDRs that leave by another
+//   - blackholes: a second route for each of these Pod CIDRs, with the metric 501, which outlasts the device. Each of
+//     [Config].PodRanges has one, too.
+//   - guard: the nftables table "inet cnikit_wireguard_NETWORK" drops packets for these prefixes that leave by another
 //     link than the device. It also keeps packets for the node's own pods away from its gateways. It is written before
 //     the device's first peer.
 //

@@ -2,6 +2,7 @@ package wireguard_test
 
 import (
 	"fmt"
+	"net/netip"
 	"os"
 	"path/filepath"
 
@@ -11,7 +12,8 @@ import (
 
 // A node without a key is a problem, not an error: the others work, and packets for its pods are dropped.
 func ExampleNew() {
-	backend, err := wireguard.New(wireguard.Config{})
+	ranges := []netip.Prefix{netip.MustParsePrefix("10.1.0.0/16")}
+	backend, err := wireguard.New(wireguard.Config{PodRanges: ranges})
 	if err != nil {
 		fmt.Println(err)
 		return

@@ -273,20 +273,21 @@ func TestVXLANIsInClear(t *testing.T) {
 }
 
 func TestPodRangesCoverUnknownNodes(t *testing.T) {
-	for _, ranges := range [][]netip.Prefix{nil, {
-		netip.MustParsePrefix("10.1.0.0/16"), netip.MustParsePrefix("fd00:1::/32"), netip.MustParsePrefix("192.0.0.0/8"),
-	}} {
-		t.Run(fmt.Sprint(len(ranges)), func(t *testing.T) {
+	unknown := &node{pods: []string{"10.1.99.2", "fd00:1:99::2"}}
+	outside := &node{pods: []string{"10.2.99.2", "fd00:2:99::2"}}
+
+	for name, to := range map[string]*node{"in the ranges": unknown, "outside": outside} {
+		t.Run(name, func(t *testing.T) {
 			c, w := newCluster(t), &wiretap{t: t}
-			c.base.PodRanges = ranges
+			c.base.PodRanges = append(c.base.PodRanges, netip.MustParsePrefix("192.0.0.0/8"))
 			a, b := c.add(), c.add()
 			c.start(a, b)
 			a.reaches(b)
 			w.listen(a, "pod0", &w.offered)
 			w.listen(a, "eth0", &w.clear)
-			w.send(a, &node{pods: []string{"10.1.99.2", "fd00:1:99::2"}})
+			w.send(a, to)
 			w.linger()
-			if ranges == nil {
+			if to == outside {
 				assert.NotZero(t, w.clear.Load())
 				return
 			}

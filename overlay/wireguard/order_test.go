@@ -17,7 +17,9 @@ import (
 // of another backend until the next round.
 func TestTheFirstTopologyDoesNotJoinARunningRound(t *testing.T) {
 	dir := t.TempDir()
-	b, err := New(Config{NetNS: filepath.Join(dir, "absent"), KeyFile: filepath.Join(dir, "key")})
+	b, err := New(Config{
+		NetNS: filepath.Join(dir, "absent"), KeyFile: filepath.Join(dir, "key"), PodRanges: SampleRanges(),
+	})
 	require.NoError(t, err)
 	self := overlay.Peer{
 		Name: "a", Underlay: netip.MustParseAddr("192.0.2.1"), PodCIDRs: []netip.Prefix{netip.MustParsePrefix("10.1.1.0/24")},

@@ -127,7 +127,7 @@ func TestChangesEqualWholeTopologies(t *testing.T) {
 }
 
 func TestInvalidPeersAreNamed(t *testing.T) {
-	b, err := New(Config{})
+	b, err := New(Config{PodRanges: SampleRanges()})
 	require.NoError(t, err)
 	self, thief, sloppy := sample(1, 1), sample(2, 2), sample(3, 3)
 	thief.PodCIDRs, sloppy.PodCIDRs = self.PodCIDRs, []netip.Prefix{netip.MustParsePrefix("10.1.3.1/24")}
@@ -161,7 +161,7 @@ func TestThePodsOfAnOmittedPeerStayProtected(t *testing.T) {
 }
 
 func TestTheLocalNodeDoesNotLoseItsPodCIDRs(t *testing.T) {
-	b, err := New(Config{})
+	b, err := New(Config{PodRanges: SampleRanges()})
 	require.NoError(t, err)
 	self, bare := sample(1, 1), sample(1, 1)
 	bare.PodCIDRs = nil
@@ -178,9 +178,20 @@ func TestValidate(t *testing.T) {
 		"podRanges": {PodRanges: []netip.Prefix{{}}}, "keepalive": {Keepalive: time.Millisecond},
 		"routeProtocol": {RouteProtocol: 4}, "network": {Network: "\n"},
 	} {
+		c.PodRanges = append(c.PodRanges, SampleRanges()...)
 		var field *FieldError
 		require.ErrorAs(t, c.Validate(), &field, key)
 		assert.Equal(t, key, field.Key)
 	}
-	assert.NoError(t, Config{}.Validate())
+	assert.NoError(t, Config{PodRanges: SampleRanges()}.Validate())
+}
+
+func TestOnlyABackendThatSendsNeedsPodRanges(t *testing.T) {
+	_, err := New(Config{})
+	var field *FieldError
+	require.ErrorAs(t, err, &field)
+	assert.Equal(t, "podRanges", field.Key)
+
+	_, err = New(Config{ReceiveOnly: true})
+	assert.NoError(t, err)
 }

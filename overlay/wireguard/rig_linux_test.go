@@ -33,10 +33,11 @@ import (
 // baseConfig selects the kernel's device if there is one, and wireguard-go otherwise.
 func baseConfig(t testing.TB) wireguard.Config {
 	testenv.Root(t)
-	if testenv.Probe(testenv.WireGuard) == nil {
-		return wireguard.Config{}
+	c := wireguard.Config{PodRanges: wireguard.SampleRanges()}
+	if testenv.Probe(testenv.WireGuard) != nil {
+		c.Userspace = testenv.WireGuardGo(t)
 	}
-	return wireguard.Config{Userspace: testenv.WireGuardGo(t)}
+	return c
 }
 
 // configFor returns the configuration of a node, and ends its wireguard-go with the test. All nodes share the directory

@@ -49,7 +49,7 @@ func TestOnlyAPeerThatIsSentToAndSilentIsAProblem(t *testing.T) {
 		},
 	} {
 		t.Run(name, func(t *testing.T) {
-			b, err := New(Config{})
+			b, err := New(Config{PodRanges: SampleRanges()})
 			require.NoError(t, err)
 			key, start, before := wgtypes.Key{1}, time.Now(), false
 			b.wanted.peers[key] = peer{Node: "b", Endpoint: netip.MustParseAddrPort("192.0.2.2:51820")}

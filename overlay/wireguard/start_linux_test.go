@@ -3,7 +3,6 @@ package wireguard_test
 import (
 	"context"
 	"io"
-	"net/netip"
 	"strings"
 	"testing"
 
@@ -67,7 +66,6 @@ func TestPacketsForFormerPodsStayOnTheNodeAfterAReboot(t *testing.T) {
 		"with the same Pod CIDRs": func(*cluster, *node) {},
 
 		"with other Pod CIDRs in the pod ranges": func(_ *cluster, n *node) {
-			n.config.PodRanges = []netip.Prefix{netip.MustParsePrefix("10.1.0.0/16"), netip.MustParsePrefix("fd00:1::/32")}
 			n.record.PodCIDRs = otherCIDRs
 		},
 

@@ -138,7 +138,7 @@ func (t *tunnel) missingRanges(self *overlay.Peer) reconcile.Findings {
 		covers := func(r netip.Prefix) bool { return r.Bits() <= cidr.Bits() && r.Contains(cidr.Addr()) }
 		if !slices.ContainsFunc(t.encrypted.PodRanges, covers) {
 			return reconcile.Findings{{
-				Level: reconcile.Advisory, Code: codeNoPodRange, Subject: cidr.String(),
+				Code: codeNoPodRange, Subject: cidr.String(),
 				Message: fmt.Sprintf(
 					"no pod range covers %v, so packets for the pods of an unknown or deleted node leave as cleartext", cidr),
 				Fix: "set the Helm value podRanges, or -wireguard-pod-ranges, to all pod ranges of the cluster",

@@ -247,6 +247,10 @@ func validateWireGuard(c wireguard.Config) error {
 		return nil
 	}
 
+	if field.Key == "podRanges" && len(c.PodRanges) == 0 {
+		field.Fix = "set it, or the Helm value podRanges, to all pod ranges of the cluster, such as 10.244.0.0/16"
+	}
+
 	names := map[string]string{
 		"mtu": "mtu", "network": "network", "keyFile": "wireguard-key-file", "podRanges": "wireguard-pod-ranges",
 	}

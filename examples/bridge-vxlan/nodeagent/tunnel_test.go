@@ -16,6 +16,7 @@ func TestFlagsOfTheTunnel(t *testing.T) {
 		"-also-receive=both":                   `-also-receive="both": is not known; use vxlan or wireguard`,
 		"-also-receive=vxlan":                  `-also-receive="vxlan": `,
 		"-backend=wireguard -direct=same-link": `-direct="same-link": would bypass the encryption`,
+		"-backend=wireguard":                   `-wireguard-pod-ranges="": is empty`,
 		"-wireguard-port=0":                    `-wireguard-port=0: `,
 		"-wireguard-keepalive=1ms":             `-wireguard-keepalive=1ms: `,
 		"-wireguard-key-file=~/key":            `-wireguard-key-file=`,
