@@ -350,7 +350,7 @@ func TestABridgeWithoutBridgeNetfilterIsReported(t *testing.T) {
 	t.Parallel()
 	r := newNetfilterRig(t)
 	r.startWithoutModule(t, "-plugin=bridge")
-	r.awaitBlocker(t, moduleMissing())
+	r.awaitBlocker(t, finding{Code: codes.BrNetfilterMissing, Text: []string{"modprobe br_netfilter"}})
 	r.awaitOnlyFindings(t, moduleMissing())
 }
 

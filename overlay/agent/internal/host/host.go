@@ -235,8 +235,7 @@ func BridgeNetfilterFinding() reconcile.Finding {
 		Code: codes.BrNetfilterMissing, Subject: "br_netfilter",
 		Message: "br_netfilter is not loaded, so pods of this node cannot reach each other through a Service, " +
 			"and pods that a policy isolates do not start",
-		Fix: "run modprobe br_netfilter on the host, and add it to /etc/modules-load.d; or reboot the node, " +
-			"which then switches to ptp if it has -plugin=auto, no conflist template and no flannel migration",
+		Fix: "run modprobe br_netfilter on the host, and add it to /etc/modules-load.d",
 	}
 }
 
