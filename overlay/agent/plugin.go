@@ -1,14 +1,17 @@
 package agent
 
 import (
+	"cmp"
 	"errors"
 	"fmt"
 	"slices"
 
 	"github.com/cnikit/cnikit/cni/bridge"
 	"github.com/cnikit/cnikit/internal/codes"
+	"github.com/cnikit/cnikit/overlay"
 	"github.com/cnikit/cnikit/overlay/agent/internal/conflist"
 	"github.com/cnikit/cnikit/overlay/agent/internal/host"
+	"github.com/cnikit/cnikit/overlay/filter"
 	"github.com/cnikit/cnikit/reconcile"
 )
 
@@ -19,6 +22,7 @@ type pluginChoice struct {
 	reason    string // why the node has another plugin than the flag suggests
 
 	leavesBridge bool // the present conflist still has the bridge
+	needsBridge  bool // the node lacks br_netfilter, but its firewall would drop packets of routed pods
 }
 
 // choosePlugin applies -keep-plugin and -plugin=auto. It can be called again after other options have changed.
@@ -73,6 +77,8 @@ func (o *options) autoPlugin() pluginChoice {
 		switch {
 		case o.presentKeys().Routes(): // even if an older plugin has put a pod on the bridge since
 			return pluginChoice{plugin: "ptp", reason: alreadyInUse + ", and " + host.NoBridgeNetfilter}
+		case present == "bridge" && o.firewallNeedsBridge():
+			return pluginChoice{plugin: "bridge", needsBridge: true}
 		case present == "bridge" && o.mayLeaveBridge():
 			reason := "it has switched from the bridge while it had no pods: " + host.NoBridgeNetfilter
 			return pluginChoice{plugin: "ptp", reason: reason, leavesBridge: true}
@@ -81,10 +87,21 @@ func (o *options) autoPlugin() pluginChoice {
 	return keptPlugin("bridge", present)
 }
 
+// presentConflist returns nil on a new node.
+func (o *options) presentConflist() []byte {
+	return conflist.Settings{Network: o.Network, Dir: o.Conflist.Dir, Name: o.Conflist.Name}.Own()
+}
+
 // presentKeys returns the first plugin of the present conflist. It is zero on a new node.
-func (o *options) presentKeys() conflist.Keys {
-	present := conflist.Settings{Network: o.Network, Dir: o.Conflist.Dir, Name: o.Conflist.Name}.Own()
-	return conflist.KeysOf(present)[0]
+func (o *options) presentKeys() conflist.Keys { return conflist.KeysOf(o.presentConflist())[0] }
+
+// firewallNeedsBridge reports whether the host's firewall admits pods by the name of their bridge, or cannot be read.
+func (o *options) firewallNeedsBridge() bool {
+	tunnel, _ := overlay.Describe(o.Backend)
+	name := cmp.Or(o.presentKeys().Bridge, o.Conflist.Bridge)
+
+	needs, err := filter.NeedsBridge(o.Filter, name, tunnel.Device, conflist.Subnets(o.presentConflist()))
+	return needs || err != nil
 }
 
 // presentPlugin returns the plugin of the running pods, or "" on a new node. With no pods, or pods of both plugins,
@@ -165,5 +182,15 @@ func (o *options) netfilterFindings() reconcile.Findings {
 	if o.files.First().Bridge == "" || host.HasBridgeNetfilter() {
 		return nil
 	}
-	return reconcile.Findings{host.BridgeNetfilterFinding()}
+
+	found := host.BridgeNetfilterFinding()
+	if o.choice.needsBridge {
+		found.Message += "; the node keeps the bridge, because the host's firewall would drop packets of ptp pods"
+		found.Fix += "; or let the firewall admit the Pod CIDRs instead of " + o.files.First().Bridge +
+			", so that the node switches to ptp when the agent next starts without pods"
+	} else {
+		found.Fix += "; or reboot the node, " +
+			"which then switches to ptp if it has -plugin=auto, no conflist template and no flannel migration"
+	}
+	return reconcile.Findings{found}
 }

@@ -24,6 +24,7 @@ type Packet struct {
 	Untracked  bool
 	DNAT, SNAT bool // of its connection
 	Bridged    bool // between two ports of a bridge
+	Admitted   bool // assume that the rules of [Firewall.Admit] accept it, whether or not they exist yet
 	FollowNAT  bool // also evaluate the chains that translate addresses
 }
 

@@ -116,7 +116,7 @@ func (b baseChain) evaluate(p *probe, steps func(chain string) []step) {
 		}
 
 		final := possible
-		if possible&back != 0 && b.drops {
+		if admitted := p.Admitted && b.hook == nft.Forward; possible&back != 0 && b.drops && !admitted {
 			final = possible&^back | drop
 		}
 		risk := w.risk(final)
