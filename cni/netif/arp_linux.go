@@ -18,12 +18,8 @@ import (
 // the interface also gets it with the subnet's length. That address has host scope and no route to the subnet, and
 // [Interface.Addresses] omits it. [Namespace.WithUndo] removes the address, but leaves the setting.
 func (i Interface) AnswerARP(gateway netip.Addr, subnet netip.Prefix) error {
-	if !gateway.Is4() {
-		return nil
-	}
-
 	link, err := i.find()
-	if err != nil {
+	if err != nil || !gateway.Is4() {
 		return err
 	}
 
