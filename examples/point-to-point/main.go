@@ -5,10 +5,8 @@ package main
 import (
 	"context"
 	"errors"
-	"io/fs"
 	"net/netip"
 	"slices"
-	"syscall"
 
 	"github.com/cnikit/cnikit/cni"
 	"github.com/cnikit/cnikit/cni/dropin"
@@ -59,9 +57,14 @@ func add(ctx context.Context, r *request) (*cni.Result, error) {
 	ifconfig.Record(result, r.NetNS.Path, pair.Container, pair.Host)
 
 	// The container reaches everything through its gateway, which is the node's end.
+	end := pair.Node.On(pair.Host)
 	var gateways []netip.Prefix
 	var routes []netif.Route
 	for i, ip := range result.IPs {
+		if err := end.AnswerARP(ip.Gateway, ip.Address.Masked()); err != nil { // even on a host with arp_ignore=2
+			return nil, err
+		}
+
 		gateway := hostPrefix(ip.Gateway)
 		result.IPs[i].Address = hostPrefix(ip.Address.Addr())
 		result.Routes = slices.Insert(result.Routes, 0, cni.Route{Dst: gateway})
@@ -69,10 +72,6 @@ func add(ctx context.Context, r *request) (*cni.Result, error) {
 		routes = append(routes, netif.Route{Dst: hostPrefix(ip.Address.Addr())})
 	}
 
-	end := pair.Node.On(pair.Host)
-	if err := answerARP(r, end); err != nil {
-		return nil, err
-	}
 	if err := end.AddAddresses(gateways...); err != nil {
 		return nil, err
 	}
@@ -91,18 +90,6 @@ func add(ctx context.Context, r *request) (*cni.Result, error) {
 	}
 
 	return cni.MergeResults(r.PrevResult, result), nil
-}
-
-// answerARP makes the node's end answer for its /32 gateway even if the host has arp_ignore=2, which accepts only
-// senders in the gateway's subnet. The kernel takes the higher of the host's and the link's value, and 3 accepts any
-// sender.
-func answerARP(r *request, end netif.Interface) error {
-	_, err := end.SetSetting("ipv4/conf/arp_ignore", "3")
-	if errors.Is(err, syscall.EROFS) || errors.Is(err, fs.ErrPermission) { // most hosts work without the setting
-		r.Log.Warn("the container cannot find its gateway if the host has arp_ignore=2", "error", err)
-		return nil
-	}
-	return err
 }
 
 // hostPrefix returns addr as a /32 or /128.

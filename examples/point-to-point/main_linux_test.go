@@ -37,7 +37,11 @@ func TestContainersReachEachOtherWithTheirMTU(t *testing.T) {
 		return result
 	}
 
-	attach("client", client)
+	end := attach("client", client).Interfaces[0].Name
+	require.NoError(t, node.Do(func() error { // as udev does for net.ipv4.conf.*.arp_ignore
+		return os.WriteFile("/proc/sys/net/ipv4/conf/"+end+"/arp_ignore", []byte("2"), 0)
+	}))
+
 	for _, ip := range attach("server", server).IPs {
 		for _, from := range []*cnitest.Namespace{client, node} {
 			largest, err := from.LargestPacket(t.Context(), ip.Address.Addr(), mtu)
