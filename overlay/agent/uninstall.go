@@ -35,7 +35,7 @@ func uninstallCommand(o *options) cli.Command {
 		About: "undo run and install on this host",
 		Text: `
 Removes, in this order: the conflist, the tunnel with its routes, rules and key, the bridge, the
-status file, ptp's unreachable routes, host ports of pods that ended without a DEL, the stored
+status file, the unreachable routes, host ports of pods that ended without a DEL, the stored
 topology, and the plugins. It prints each file and interface except the key, and is safe to
 repeat. Our loopback plugin stays if the node has another network.
 
@@ -218,7 +218,7 @@ func (r removal) removeBridge(ctx context.Context) error {
 	return bridge.Cleanup(ctx, r.Conflist.Bridge)
 }
 
-// removeUnreachableRoutes removes the routes that refuse packets for the deleted pods of ptp.
+// removeUnreachableRoutes removes the routes that refuse packets for deleted pods.
 func (r removal) removeUnreachableRoutes(ctx context.Context) error {
 	return repair.NewKeeper(repair.Config{Network: r.Network}).Cleanup(ctx)
 }
