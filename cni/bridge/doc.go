@@ -29,8 +29,9 @@
 // ADD for a container and interface that are already attached is refused, also from another network namespace: run DEL
 // first. ADD replaces the remains of an ADD that was killed, and the link of a container that died.
 //
-// After other plugins in a chain, the plugin adds its interfaces, addresses and routes to the previous result. An
-// existing interface named CNI_IFNAME is an error, as the specification requires.
+// After other plugins in a chain, the plugin adds its interfaces, addresses and routes to the previous result. It
+// drops the entries of the plugin loopback, because later plugins take the first interface for the bridge. An existing
+// interface named CNI_IFNAME is an error, as the specification requires.
 //
 // The container's interface has the MAC address that the runtime requests, in the order of the reference plugin:
 // runtimeConfig.mac, args.cni.mac, MAC in CNI_ARGS. A container with IPv6 addresses from the IPAM plugin does not
@@ -56,8 +57,8 @@
 //
 // CHECK verifies the container's interface, addresses and routes, the port, the bridge, its gateway addresses and the
 // firewall rules, and calls the IPAM plugin. MAC addresses may have changed, unless macspoofchk has cut the container
-// off for it. STATUS calls the IPAM plugin, and returns code 50 when an interface that is not a bridge has the bridge's
-// name, or when the kernel lacks a configured feature: nftables, VLAN filtering or netkit.
+// off for it. STATUS calls the IPAM plugin, and returns code 50 when the bridge or the kernel would make every ADD fail;
+// the [reference] lists the causes.
 //
 // If a node agent maintains the connections to other nodes, STATUS can include its state. With [Config.ReadyFile] it
 // returns code 50 while the agent has not reported since the node started, or reports that it is not ready, with the
