@@ -198,6 +198,9 @@ func load(fields ...Field) (list Expr) {
 	return list
 }
 
+// metaInLinkKind is NFT_META_IIFKIND, which x/sys lacks.
+const metaInLinkKind = 26
+
 // An origin is the expression that reads a field.
 type origin struct {
 	name              string // "meta", "fib", "rt", "ct" or "payload"
@@ -219,6 +222,7 @@ func (f Field) origin() origin {
 		OutLink:         {name: "meta", key: unix.NFT_META_OIFNAME},
 		InIndex:         {name: "meta", key: unix.NFT_META_IIF},
 		InLinkType:      {name: "meta", key: unix.NFT_META_IIFTYPE},
+		InLinkKind:      {name: "meta", key: metaInLinkKind},
 		EtherType:       {name: "meta", key: unix.NFT_META_PROTOCOL},
 		Mark:            {name: "meta", key: unix.NFT_META_MARK},
 		DestType:        {name: "fib", key: unix.NFT_FIB_RESULT_ADDRTYPE},
@@ -232,6 +236,8 @@ func (f Field) origin() origin {
 		OriginalPort:    {name: "ct", key: unix.NFT_CT_PROTO_DST},
 		OriginalSource4: {name: "ct", key: unix.NFT_CT_SRC_IP},
 		OriginalSource6: {name: "ct", key: unix.NFT_CT_SRC_IP6},
+		OriginalDest4:   {name: "ct", key: unix.NFT_CT_DST_IP},
+		OriginalDest6:   {name: "ct", key: unix.NFT_CT_DST_IP6},
 		SourceMAC:       {"payload", frame, 6, 6},
 		FrameType:       {"payload", frame, 12, 2},
 		ARPSender:       {"payload", network, 14, 4},
@@ -252,7 +258,9 @@ func (f Field) origin() origin {
 
 // load encodes the expression, with to as its destination register.
 func (o origin) load(to uint32) Expr {
-	ofTuple := o.key == unix.NFT_CT_PROTO_DST || o.key == unix.NFT_CT_SRC_IP || o.key == unix.NFT_CT_SRC_IP6
+	ofTuple := slices.Contains([]uint32{
+		unix.NFT_CT_PROTO_DST, unix.NFT_CT_SRC_IP, unix.NFT_CT_SRC_IP6, unix.NFT_CT_DST_IP, unix.NFT_CT_DST_IP6,
+	}, o.key)
 
 	var more []byte
 	switch {

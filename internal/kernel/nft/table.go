@@ -87,6 +87,7 @@ const (
 	OutLink    // likewise
 	InIndex    // four bytes; 0 for a packet of the host itself, and after routing for all packets before Linux 5.5
 	InLinkType // two bytes in host byte order
+	InLinkKind // such as "bridge", padded like a name
 	EtherType
 	Mark
 	DestType    // the type of the route to the destination: four bytes in host byte order
@@ -101,6 +102,8 @@ const (
 	OriginalPort    // the destination port before DNAT
 	OriginalSource4 // the client's IP before SNAT
 	OriginalSource6 // likewise
+	OriginalDest4   // the destination before DNAT
+	OriginalDest6   // likewise
 
 	SourceMAC
 	FrameType // in the header of the frame; unlike EtherType, it does not skip VLAN tags
