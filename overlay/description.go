@@ -1,6 +1,10 @@
 package overlay
 
-import "github.com/cnikit/cnikit/reconcile"
+import (
+	"net/netip"
+
+	"github.com/cnikit/cnikit/reconcile"
+)
 
 // A DescribedBackend is a [Backend] that describes itself. Package overlay/filter uses the description to protect its
 // packets, and package overlay/agent derives the pod MTU, readiness and warnings from it.
@@ -30,6 +34,9 @@ type Description struct {
 	Authenticated bool
 	// Encrypted means that packets for the pods of other nodes must not leave unencrypted.
 	Encrypted bool
+	// PodRanges are the prefixes from which all nodes get their Pod CIDRs, if the backend knows them. With an Encrypted
+	// and Authenticated tunnel, package overlay/filter lets no other host send from them.
+	PodRanges []netip.Prefix
 
 	// TunnelAddresses means that each node owns the network address of its Pod CIDRs, such as 10.1.2.0 in
 	// 10.1.2.0/24. Agents ping these addresses to test the path that pod traffic takes.

@@ -88,6 +88,9 @@ func (h *hostSide) locateSelf(c *candidate) {
 	if from != c.Underlay {
 		h.self.usePrivate(from)
 	}
+	if c.site != "" && from != c.private {
+		h.self.SiteAddress = c.private
+	}
 	if h.local.has(from) {
 		h.sender = sender{from: from, addresses: c.node.Addresses}
 	}

@@ -52,6 +52,17 @@ func outline(top Topology) string {
 	return strings.Join(parts, "; ")
 }
 
+func TestAHostWithBothAddressesKnowsWhereItsSiteSends(t *testing.T) {
+	const both = "192.0.2.1/24 172.16.0.1/24"
+	siteAddress := func(node, host string) netip.Addr {
+		return Plan([]Node{sited(1, node)}, hostWith(host), Policy{}).Self.SiteAddress
+	}
+
+	require.Equal(t, netip.MustParseAddr("172.16.0.1"), siteAddress("192.0.2.1|172.16.0.1|x", both))
+	require.Zero(t, siteAddress("192.0.2.1|172.16.0.1", both), "without a site")
+	require.Zero(t, siteAddress("192.0.2.1|172.16.0.1|x", "172.16.0.1/24"), "behind NAT, where that is Underlay")
+}
+
 func TestPlanBehindNAT(t *testing.T) {
 	const self = "a at 172.16.0.1 (public 192.0.2.1)"
 	roaming, direct := Policy{Roaming: true}, Policy{DirectOnLink: true}

@@ -224,6 +224,10 @@ type Peer struct {
 	// public IP. The latter needs [Policy].Roaming, and Underlay is invalid if such a peer is in another site.
 	Private bool
 	Public  netip.Addr // with Private: the address by which other sites know the node, if it has one
+
+	// SiteAddress is set only for the local node, if it has a site. It is the private IP to which the other nodes of
+	// that site send, unless that is Underlay.
+	SiteAddress netip.Addr
 }
 
 // Address returns the address of the node, Underlay or Alternate, in the family of like. It is invalid if the node
@@ -239,7 +243,8 @@ func (p Peer) Address(like netip.Addr) netip.Addr {
 func (p Peer) Equal(o Peer) bool {
 	return p.Name == o.Name && p.UID == o.UID && p.MAC == o.MAC && p.Underlay == o.Underlay && p.Path == o.Path &&
 		p.Alternate == o.Alternate && p.Tunnel == o.Tunnel && slices.Equal(p.PodCIDRs, o.PodCIDRs) &&
-		p.Private == o.Private && p.Public == o.Public && maps.Equal(p.Data, o.Data) && p.Created.Equal(o.Created)
+		p.Private == o.Private && p.Public == o.Public && maps.Equal(p.Data, o.Data) && p.Created.Equal(o.Created) &&
+		p.SiteAddress == o.SiteAddress
 }
 
 // String prints the most important fields.
