@@ -12,30 +12,33 @@ import (
 	"github.com/cnikit/cnikit/overlay/internal/tunnels"
 )
 
-const dropUnknownSources = "drop tunnel packets of unknown nodes"
-
 // layOut adds the chains. Earlier releases rewrite only the ones named here, so another chain at a hook stays in force
 // after a rollback, and must be harmless then.
 //
-// Each pod packet passes seven of these chains on its way to another node, and a set lookup adds about half a percent
+// Each pod packet passes eight of these chains on its way to another node, and a set lookup adds about half a percent
 // to the cost of that path. So the usual packets leave each chain at its first rules.
 func (t *table) layOut() {
 	prerouting := t.Chain("prerouting", nft.Filter(nft.Prerouting, ruleset.PriorityRaw))
 	output := t.Chain("output", nft.Filter(nft.Output, ruleset.PriorityRaw))
 	input := t.Chain("input", nft.Filter(nft.Input, ruleset.PriorityFilter))
+	lastInput := t.Chain("last_input", nft.Filter(nft.Input, afterIPVS))
 	forward := t.Chain("forward", nft.Filter(nft.Forward, ruleset.PriorityFilter))
 
 	// These chains receive the packets to any of the tunnels.
 	toNode, through := t.Chain("tunnel_input", nft.Hook{}), t.Chain("tunnel_forward", nft.Hook{})
 
+	t.excludeForgedPods(prerouting, forward)
+
 	if t.config.tunnel != (tunnelID{}) {
 		t.passOtherPorts(prerouting, input, forward)
-		if !t.config.trackOutput {
+		if !t.config.trackOutput || len(t.redirectable()) > 0 {
 			t.passOtherPorts(output)
 		}
+		t.excludeRedirected(output, through, lastInput)
 		t.skipTracking(prerouting, output)
 		if !t.config.noFIB {
 			t.learnUplinks(prerouting)
+			t.excludeForgedNodes(prerouting, through)
 		}
 
 		t.passNodes(input)
@@ -45,10 +48,12 @@ func (t *table) layOut() {
 		t.excludePods(toNode, through)
 		if !t.config.admitAll {
 			t.excludeUnknownSources(toNode)
+			t.excludeOtherAddresses(toNode)
 		}
+		t.excludeGuests(through)
 	}
 
-	t.OmitEmpty(prerouting, output, input, forward)
+	t.OmitEmpty(prerouting, output, input, lastInput, forward)
 	t.layOutNAT()
 }
 
@@ -59,6 +64,14 @@ func (t *table) tunnels() []tunnelID {
 		all = append(all, tunnelID{Protocol: tunnels.IPv4InIP})
 	}
 	return append(all, t.config.others...)
+}
+
+// forgeable returns the tunnels that don't verify their senders.
+func (t *table) forgeable() []tunnelID {
+	if t.config.authenticated {
+		return t.config.others
+	}
+	return t.tunnels()
 }
 
 // portsOrProtocols returns the distinct ports of all tunnels, sorted, or their IP protocols.
@@ -150,8 +163,8 @@ func (t *table) learnUplinks(prerouting ruleset.Chain) {
 	f := ruleset.Families()[ruleset.FamilyOf(t.config.address)]
 	for _, u := range t.portsOrProtocols() {
 		ofNode := slices.Concat(nft.NotIn(uplinksSet, nft.InLink), inGroup(nodeGroup, f, f.Source))
-		prerouting.Rule(u.comment("learn new uplinks"), u.packets(), ofNode,
-			nft.IsNot(nft.ReverseLink, 0, 0, 0, 0), nft.Remember(learnedSet, nft.InLink))
+		prerouting.Rule(u.comment("learn new uplinks"), u.packets(), ofNode, fromItsRoute(),
+			nft.Remember(learnedSet, nft.InLink))
 	}
 }
 
@@ -170,16 +183,12 @@ func (t *table) selectPeerPorts(from, to ruleset.Chain) {
 // hooks, so it also sends on a first fragment that ends before the VNI.
 func (t *table) selectTunnels(from, to ruleset.Chain) {
 	check := nft.Goto(to.Name)
-	forgeable := t.tunnels()
-	if t.config.authenticated {
-		forgeable = t.config.others
-	}
-	for _, u := range forgeable {
+	for _, u := range t.forgeable() {
 		from.Rule(u.comment("check tunnel packets"), u.packets(), check)
 	}
 
 	var ports []int
-	for _, u := range forgeable {
+	for _, u := range t.forgeable() {
 		if u.VNI != 0 && !slices.Contains(ports, u.Port) {
 			ports = append(ports, u.Port)
 			from.Rule("pass other packets to the port", u.toPort(), nft.IsNot(nft.VNI, u.vni()...), nft.Accept())
@@ -253,9 +262,9 @@ func (t *table) podLookups(family int, address nft.Field) []podLookup {
 	return all
 }
 
-// notOfPods matches the packets of a family whose source is outside of all Pod CIDRs.
-func (t *table) notOfPods(family int) (others nft.Expr) {
-	for _, of := range t.podLookups(family, ruleset.Families()[family].Source) {
+// outsideOfPods matches the packets of a family whose address is outside of all Pod CIDRs.
+func (t *table) outsideOfPods(family int, address nft.Field) (others nft.Expr) {
+	for _, of := range t.podLookups(family, address) {
 		others = append(others, nft.NotIn(of.set, of.key)...)
 	}
 	return others

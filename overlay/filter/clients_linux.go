@@ -27,7 +27,7 @@ func (t *table) translateOthers(before, post, after ruleset.Chain) {
 	for _, own := range t.config.translatedTo {
 		family := ruleset.FamilyOf(own.Addr())
 		f := ruleset.Families()[family]
-		others := t.notOfPods(family)
+		others := t.outsideOfPods(family, f.Source)
 		t.Sets[clientsSet+f.Name] = nft.Set{Type: nft.SetType{Ranges: true}.Of(f.Source)}
 		t.Sets[untranslatedSet+f.Name] = recentSources(f)
 

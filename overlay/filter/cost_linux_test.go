@@ -66,18 +66,18 @@ func TestAPacketBetweenPodsPassesFewRules(t *testing.T) {
 	}{
 		"IPv4": {
 			underlay: "IPv4",
-			sender:   map[string]int{"prerouting": 1, "forward": 1, "output": 2},
-			receiver: map[string]int{"prerouting": 3 + 1, "input": 2, "forward": 1},
+			sender:   map[string]int{"prerouting": 1, "forward": 1, "output": 3},
+			receiver: map[string]int{"prerouting": 3 + 1, "input": 2, "last_input": 1, "forward": 1},
 		},
 		"IPv6": {
 			underlay: "IPv6",
-			sender:   map[string]int{"prerouting": 1, "forward": 1, "output": 3},
-			receiver: map[string]int{"prerouting": 3 + 1, "input": 2, "forward": 1},
+			sender:   map[string]int{"prerouting": 1, "forward": 1, "output": 4},
+			receiver: map[string]int{"prerouting": 3 + 1, "input": 2, "last_input": 1, "forward": 1},
 		},
 		"tracked": {
 			config: filter.Config{Tracking: filter.TrackAlways}, underlay: "IPv4",
-			sender:   map[string]int{"prerouting": 1, "forward": 1},
-			receiver: map[string]int{"prerouting": 2 + 1, "input": 2, "forward": 1},
+			sender:   map[string]int{"prerouting": 1, "forward": 1, "output": 2},
+			receiver: map[string]int{"prerouting": 2 + 1, "input": 2, "last_input": 1, "forward": 1},
 		},
 	} {
 		t.Run(name, func(t *testing.T) {
@@ -120,7 +120,9 @@ func TestHooksWithoutRulesAreRemoved(t *testing.T) {
 		s.setNodes(s.a, s.b)
 		return s.a.ruleset()
 	}
-	require.NotContains(t, restart(func() { s.a.start(filter.Config{Tracking: filter.TrackAlways}) }), "hook output")
+	authenticated := describe(60, vpnPort, 0)
+	authenticated.description.Authenticated = true
+	require.NotContains(t, restart(func() { s.a.run(authenticated, filter.Config{}) }), "hook output")
 	s.a.ns.Exec("add chain "+ownTable+" output { type filter hook output priority raw; }", "nft", "-f", "-")
 	s.a.eventually("repair", func() bool { return !strings.Contains(s.a.ruleset(), "hook output") })
 	require.Contains(t, restart(func() { s.a.start(filter.Config{}) }), "hook output")

@@ -138,6 +138,9 @@ type Backend struct {
 	flows        flows
 	lacksFIB     func() bool // runs once, because a trial delays the commits of other programs
 
+	podRanges    []netip.Prefix // of the backend's description
+	hasConntrack atomic.Bool    // the host tracks connections; see [Backend.lookForConntrack]
+
 	translatable   bool                             // nodes have tunnel addresses
 	translates     bool                             // SNAT non-pod sources to the tunnel address
 	clientsOf      func(netip.Addr) [][2]netip.Addr // Config.Clients
@@ -186,14 +189,18 @@ func New(b overlay.Backend, c Config) (*Backend, error) {
 
 	f := &Backend{Backend: b, netNS: c.NetNS, tunnel: t, exempt: exemptMembers(c.KeepSource), config: tableConfig{
 		network: c.Network, tunnel: tunnelID(t.Packets), secondPort: t.secondPort, inside: inside,
-		keepSources: c.SkipMasquerade, admitAll: c.SkipSources, encrypted: d.Encrypted,
+		keepSources: c.SkipMasquerade, keepsSomeSources: len(c.KeepSource) > 0,
+		admitAll: c.SkipSources, encrypted: d.Encrypted,
 		// Without ports, masquerading could not keep a pod's packets apart, and would pass a node's packets to that pod.
 		authenticated: d.Authenticated && t.Protocol == 0,
+		sealed:        d.Authenticated && d.Encrypted && d.Device != "",
 	}}
 
 	f.translatable = translatable
 	f.translates = c.TranslateSources || (d.Encrypted && translatable)
 	f.clientsOf = c.Clients
+	f.podRanges = d.PodRanges
+	f.hasConntrack.Store(!c.SkipMasquerade || f.translates) // NAT turns it on
 	f.keeper = nft.NewKeeper(c.NetNS, familyInet, f.config.name())
 	if f.encapsulates() {
 		f.described = t.Packets
@@ -344,11 +351,18 @@ func (f *Backend) wantRules() {
 // layout returns the desired state of the rules.
 func (f *Backend) layout() layout {
 	links := cmp.Or(f.uplinks.Load(), &uplinks{})
-	return layout{
+	self := cmp.Or(f.self.Load(), &overlay.Peer{})
+	l := layout{
 		others: f.tunnels.Others(), uplinks: links.names, uplink: links.usual, blocks: *cmp.Or(f.blocks.Load(), &blocks{}),
-		address: cmp.Or(f.self.Load(), &overlay.Peer{}).Underlay, revision: f.host.facts().revision,
-		translatedTo: f.translatedTo(), clients: f.clients(),
+		address: self.Underlay, otherAddress: cmp.Or(self.SiteAddress, self.Public), revision: f.host.facts().revision,
+		translatedTo: f.translatedTo(), clients: f.clients(), hasConntrack: f.hasConntrack.Load(),
 	}
+
+	if f.config.sealed {
+		l.podCIDRs = self.PodCIDRs
+		l.podRanges, _ = hostnet.SplitPodRanges(f.podRanges, *self) // the backend reports the others
+	}
+	return l
 }
 
 // AcceptsChanges implements [overlay.IncrementalBackend]. The wrapped backend must accept changes, too.
@@ -398,7 +412,7 @@ func (f *Backend) Watch(ctx context.Context, trigger func(...reconcile.Target)) 
 		},
 	}
 	if f.tunnel.known() {
-		loops = append(loops, f.watchLinks)
+		loops = append(loops, f.watchLinks, f.pollConntrack)
 	}
 	if !f.config.keepSources || f.translates {
 		loops = append(loops, f.purgeFlows)
@@ -427,7 +441,9 @@ func (f *Backend) open(l layout, do func(*table) error) error {
 	c := f.config
 	host := f.host.facts()
 	c.blockBits = l.blocks
-	c.address, c.uplink = l.address, l.uplink
+	c.address, c.otherAddress, c.uplink = l.address, l.otherAddress, l.uplink
+	c.podCIDRs, c.podRanges = l.podCIDRs, l.podRanges
+	c.hasConntrack = l.hasConntrack
 	c.translatedTo = l.translatedTo
 	c.device = f.tunnel.device
 	c.sources, c.masqueradedNode = host.sources, host.masqueradedNode

@@ -22,7 +22,7 @@ func TestIPVSInGuests(t *testing.T) {
 	}
 	for _, kernel := range kernels {
 		t.Run(kernel, func(t *testing.T) {
-			guest.Test(t, "^TestAVirtualServiceOnAPortIsAnObstacle$", guest.Options{Kernel: kernel, Host: true})
+			guest.Test(t, "^TestAVirtualService", guest.Options{Kernel: kernel, Host: true})
 		})
 	}
 }
@@ -31,10 +31,11 @@ func TestIPVSInGuests(t *testing.T) {
 const (
 	addService    = 1
 	deleteService = 3
+	addBackend    = 5
 )
 
-// ipvs adds or deletes a virtual service.
-func (n *node) ipvs(command byte, protocol uint16, address string) {
+// ipvs runs a command for a virtual service, with more attributes if it needs them.
+func (n *node) ipvs(command byte, protocol uint16, address string, more ...byte) {
 	n.t.Helper()
 	at, family := netip.MustParseAddrPort(address), uint16(unix.AF_INET)
 	if at.Addr().Is6() {
@@ -58,7 +59,7 @@ func (n *node) ipvs(command byte, protocol uint16, address string) {
 		return answer
 	}
 	ipvs := ask(unix.GENL_ID_CTRL, unix.CTRL_CMD_GETFAMILY, nlmsg.Text(unix.CTRL_ATTR_FAMILY_NAME, "IPVS"))
-	ask(order.Uint16(ipvs.Get(unix.CTRL_ATTR_FAMILY_ID)), command, nlmsg.Nest(1, attrs))
+	ask(order.Uint16(ipvs.Get(unix.CTRL_ATTR_FAMILY_ID)), command, append(nlmsg.Nest(1, attrs), more...))
 }
 
 func TestAVirtualServiceOnAPortIsAnObstacle(t *testing.T) {
@@ -95,4 +96,54 @@ func TestAVirtualServiceOnAPortIsAnObstacle(t *testing.T) {
 		a.requireTaken("")
 		a.eventually("packets to "+address, arrives)
 	}
+}
+
+// Like kube-proxy, the nodes have the Service's address, keep conntrack entries, and masquerade what IPVS sends on.
+func TestAVirtualServiceDoesNotLeadIntoTheTunnel(t *testing.T) {
+	testenv.InGuest(t)
+	for family, addrs := range underlays() {
+		s := newLooseSite(t, filter.Config{}, addrs)
+		s.a.ns.Run("modprobe ip_vs_rr")
+		service := map[string]string{"IPv4": "10.96.0.7", "IPv6": "fd96::7"}[family]
+		pod := map[string]string{"IPv4": s.b.addr(0), "IPv6": s.b.addr(1)}[family]
+		for _, n := range []*node{s.a, s.b} {
+			n.ns.IP("address add " + service + " dev lo nodad")
+			n.ns.Sysctl("net/ipv4/vs/conntrack", "1")
+			n.addHostNAT(100, "ct original proto-dst 30000-32767 masquerade")
+		}
+
+		s.a.addVirtualService(service, 53, addrs[0])
+		s.a.dropsAsUnknown("a packet for the pod's node", func() { sendToPort(s.a.pod, s.a, service, 53) })
+		s.a.addVirtualService(service, 54, addrs[1])
+		s.a.dropsAsUnknown("a packet for another node", func() { sendToPort(s.a.pod, s.b, service, 54) })
+
+		s.b.addVirtualService(addrs[1], 30001, addrs[1])
+		s.b.dropsAsUnknown("a packet to a node port", func() { sendToPort(s.a.pod, s.b, addrs[1], 30001) })
+		s.b.addVirtualService(addrs[1], 30002, addrs[0])
+		s.b.dropsAsUnknown("a packet that a node port passes on", func() { sendToPort(s.a.pod, s.a, addrs[1], 30002) })
+
+		there := listen(t, s.b.pod, pod, 4789)
+		s.a.addVirtualService(service, 55, pod)
+		sendToPort(s.a.pod, s.b, service, 55)
+		receives(t, there, "a packet for a pod")
+		s.podsConnect("beside the Services")
+	}
+}
+
+// addVirtualService adds a UDP service whose backend is the tunnel's port at an address.
+func (n *node) addVirtualService(addr string, port uint16, backend string) {
+	n.t.Helper()
+	to := netip.MustParseAddr(backend)
+
+	var attrs []byte
+	for kind, value := range map[uint16][]byte{
+		1: to.AsSlice(), 2: binary.BigEndian.AppendUint16(nil, 4789), 3: make([]byte, 4), // NAT
+		4: binary.NativeEndian.AppendUint32(nil, 1), 5: make([]byte, 4), 6: make([]byte, 4), // weight and thresholds
+	} {
+		attrs = nlmsg.Put(attrs, kind, value)
+	}
+
+	at := netip.AddrPortFrom(netip.MustParseAddr(addr), port).String()
+	n.ipvs(addService, unix.IPPROTO_UDP, at)
+	n.ipvs(addBackend, unix.IPPROTO_UDP, at, nlmsg.Nest(2, attrs)...)
 }

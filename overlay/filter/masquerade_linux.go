@@ -80,7 +80,8 @@ func (t *table) followRoutes(post ruleset.Chain, family int) {
 		return
 	}
 
-	post.Rule("keep the source of packets that are not of pods", f.Only(), t.notOfPods(family), nft.Return())
+	post.Rule("keep the source of packets that are not of pods", f.Only(), t.outsideOfPods(family, f.Source),
+		nft.Return())
 	for _, r := range routes {
 		to := f.Only()
 		if r.To.Bits() > 0 {

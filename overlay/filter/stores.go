@@ -97,6 +97,11 @@ type layout struct {
 	damaged  bool       // the rules are not in force
 	missing  bool       // the table itself is absent; implies damaged
 
+	otherAddress netip.Addr     // see tableConfig
+	podCIDRs     []netip.Prefix // likewise
+	podRanges    []netip.Prefix // likewise
+	hasConntrack bool           // likewise
+
 	translatedTo []netip.Prefix
 	clients      []nft.Range // like uplinks
 }
@@ -111,12 +116,15 @@ func (l layout) sameClients(have layout) bool {
 
 func (l layout) sameRules(o layout) bool {
 	return l.damaged == o.damaged && l.blocks == o.blocks && l.address == o.address && l.revision == o.revision &&
-		l.uplink == o.uplink && slices.Equal(l.others, o.others) && slices.Equal(l.translatedTo, o.translatedTo)
+		l.uplink == o.uplink && slices.Equal(l.others, o.others) && slices.Equal(l.translatedTo, o.translatedTo) &&
+		l.otherAddress == o.otherAddress && l.hasConntrack == o.hasConntrack &&
+		slices.Equal(l.podCIDRs, o.podCIDRs) && slices.Equal(l.podRanges, o.podRanges)
 }
 
 // Observe implements [reconcile.Store].
 func (s rules) Observe(ctx context.Context) (map[string]layout, error) {
 	s.backend.firstHostCheck()
+	s.backend.lookForConntrack()
 	_ = s.backend.updateUplinks(ctx) // Watch repeats it, and the kernel learns the uplinks meanwhile
 
 	have := s.backend.layout()

@@ -28,7 +28,15 @@ type tableConfig struct {
 	authenticated bool // tunnel verifies its senders, so pods may use its port
 	secondPort    int  // of another authenticated tunnel; 0: none
 
+	// sealed means that the packets of other nodes' pods arrive only through an encrypted and authenticated device.
+	sealed              bool
+	podCIDRs, podRanges []netip.Prefix // of this node, and of the cluster
+	keepsSomeSources    bool           // some unicast destinations are exempt from masquerading
+
+	hasConntrack bool // the rules may read conntrack entries, which would otherwise turn it on
+
 	address                 netip.Addr    // at which the node receives tunnel packets
+	otherAddress            netip.Addr    // at which it receives them from some nodes; may be invalid
 	uplink                  string        // the member of the set of uplinks that has address; may be empty
 	trackInput, trackOutput bool          // conntrack sees arriving and leaving tunnel packets
 	sources                 []sourceRoute // the first one that matches a packet applies

@@ -252,7 +252,7 @@ func (t *table) drops() (d Drops, err error) {
 
 	for _, r := range rules {
 		switch r.Comment {
-		case dropUnknownSources:
+		case dropUnknownSources, dropGuests, dropRedirected, dropForgedPods:
 			d.OfUnknownSources += r.Packets()
 		case dropUntranslated:
 			d.OfClients += r.Packets()

@@ -21,13 +21,15 @@ func TestTableFindsItsRules(t *testing.T) {
 		blockBits: [2]int{24, 64}, inside: []string{"cni0"}, address: netip.MustParseAddr("192.0.2.1"),
 		uplink: "eth0", peerPorts: []int{51820}, masqueradedNode: netip.MustParseAddr("192.0.2.1"), device: "tunnel",
 		translatedTo:  []netip.Prefix{netip.MustParsePrefix("10.244.1.0/24"), netip.MustParsePrefix("fd00:1::/64")},
-		authenticated: true, encrypted: true,
+		authenticated: true, encrypted: true, sealed: true, keepsSomeSources: true, hasConntrack: true,
+		podRanges: []netip.Prefix{netip.MustParsePrefix("10.244.0.0/16"), netip.MustParsePrefix("fd00::/24")},
 		sources: []sourceRoute{
 			{Link: "eth0", To: netip.MustParsePrefix("192.0.2.0/24")},
 			{Link: "eth0", To: netip.MustParsePrefix("0.0.0.0/0"), Source: netip.MustParseAddr("198.51.100.1")},
 			{Link: "eth0", To: netip.MustParsePrefix("2000::/3"), Source: netip.MustParseAddr("2001:db8::1")},
 		},
 	}
+	c.podCIDRs = c.translatedTo
 	for i := range 4 { // up to the most rules that a Backend asks for, which must fit into one transaction
 		c.others, c.inside = append(c.others, tunnelID{Port: 9000 + i, VNI: 1}),
 			append(c.inside, fmt.Sprint("a", i), fmt.Sprint("b", i))

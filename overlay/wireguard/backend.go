@@ -166,7 +166,7 @@ func (b *Backend) Targets() []reconcile.Target {
 func (b *Backend) Describe() overlay.Description {
 	return hostnet.WithDeprecatedFields(overlay.Description{
 		Packets: overlay.Packets{Port: b.config.Port}, Roaming: true,
-		Authenticated: true, Encrypted: !b.config.ReceiveOnly,
+		Authenticated: true, Encrypted: !b.config.ReceiveOnly, PodRanges: slices.Clone(b.config.PodRanges),
 		Device: b.config.Device, DeviceKind: b.config.kind(), TunnelAddresses: true, ChecksRoutes: true,
 
 		Essential: []reconcile.Target{b.devices, b.keys, b.guard},

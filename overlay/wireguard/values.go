@@ -8,7 +8,6 @@ import (
 	"strings"
 	"time"
 
-	"github.com/cnikit/cnikit/internal/codes"
 	"github.com/cnikit/cnikit/overlay/internal/hostnet"
 	"github.com/cnikit/cnikit/reconcile"
 )
@@ -144,10 +143,8 @@ func (x *peerIndex) protectionFor(cidrs []netip.Prefix) protection {
 		p.guard[guarded{Prefix: cidr, Own: true}] = struct{}{}
 	}
 
-	for _, cidr := range x.config.PodRanges {
-		if x.containsNodeIP(cidr) {
-			continue
-		}
+	ranges, _ := hostnet.SplitPodRanges(x.config.PodRanges, x.self)
+	for _, cidr := range ranges {
 		p.guard[guarded{Prefix: cidr}] = struct{}{}
 		if hostnet.TunnelAddress(x.self, cidr.Addr()).IsValid() {
 			p.blackholes[cidr] = blackhole{}
@@ -172,21 +169,7 @@ func (x *peerIndex) protectionFor(cidrs []netip.Prefix) protection {
 	return p
 }
 
-// containsNodeIP reports whether a pod range contains an IP of this node. Guarding it would drop node-to-node traffic.
-func (x *peerIndex) containsNodeIP(cidr netip.Prefix) bool {
-	return cidr.Contains(x.self.Underlay) || cidr.Contains(x.self.Alternate)
-}
-
-func (x *peerIndex) findings() (found reconcile.Findings) {
-	for _, cidr := range x.config.PodRanges {
-		if x.containsNodeIP(cidr) {
-			found = append(found, reconcile.Finding{
-				Code: codes.UnguardedPodRange, Subject: cidr.String(),
-				Message: fmt.Sprintf(
-					"pod range %v: contains the address of this node, so unencrypted packets to it are not blocked", cidr),
-				Fix: "list only ranges that contain nothing but pods",
-			})
-		}
-	}
+func (x *peerIndex) findings() reconcile.Findings {
+	_, found := hostnet.SplitPodRanges(x.config.PodRanges, x.self)
 	return found
 }

@@ -1,0 +1,37 @@
+package filter
+
+import (
+	"context"
+	"os"
+	"strings"
+
+	"github.com/cnikit/cnikit/internal/wait"
+)
+
+// lookForConntrack records that the host tracks connections, once it has an entry. A rule that reads an entry would
+// turn tracking on for the whole host, and without tracking no Service can redirect a packet.
+func (f *Backend) lookForConntrack() {
+	if f.hasConntrack.Load() || f.blocks.Load() == nil || !f.tunnel.known() {
+		return
+	}
+
+	var count []byte
+	err := f.inNetNS(func() (err error) {
+		count, err = os.ReadFile("/proc/sys/net/netfilter/nf_conntrack_count") // missing until the module is loaded
+		return err
+	})
+	if err == nil && strings.TrimSpace(string(count)) != "0" {
+		f.hasConntrack.Store(true)
+		f.wantRules()
+	}
+}
+
+// pollConntrack calls lookForConntrack until ctx ends.
+func (f *Backend) pollConntrack(ctx context.Context) error {
+	for !f.hasConntrack.Load() && wait.Tick(ctx, tick) {
+		f.lookForConntrack()
+	}
+
+	<-ctx.Done()
+	return nil
+}
