@@ -35,8 +35,8 @@ type Backend struct {
 	mu      sync.Mutex
 	self    *overlay.Peer
 	want    *desired
-	offLink *offLinkRoutes // a pointer, so that Backend stays comparable
-	whole   bool           // the last topology or change was accepted in full
+	offLink *offLinkRoutes
+	whole   bool // the last topology or change was accepted in full
 }
 
 var (
@@ -142,7 +142,7 @@ func (b *Backend) Describe() overlay.Description {
 	return hostnet.WithDeprecatedFields(overlay.Description{
 		Packets: overlay.Packets{Port: b.config.Port, VNI: b.config.VNI},
 		Device:  b.config.Device, DeviceKind: "vxlan", TunnelAddresses: true, ChecksRoutes: true,
-		ChecksumOffload: !b.config.SkipChecksumOffload,
+		ChecksumOffload: !b.config.SkipChecksumOffload, PodRanges: slices.Clone(b.config.PodRanges),
 
 		Essential: b.Essential(),
 		Local:     []reconcile.Target{b.listeners, b.sysctls, b.addresses},
@@ -279,7 +279,8 @@ func (b *Backend) Close() error { return b.kernel.close() }
 func (b *Backend) Warnings() []string { return b.hostFaults().Strings() }
 
 func (b *Backend) findings() reconcile.Findings {
-	return append(b.hostFaults(), b.kernel.learnedMTUFindings()...)
+	_, unusedRanges := hostnet.SplitPodRanges(b.config.PodRanges, b.pods.Self())
+	return slices.Concat(b.hostFaults(), b.kernel.learnedMTUFindings(), unusedRanges)
 }
 
 // hostFaults returns the faults in the host's configuration, including strict rp_filters. It returns none until the
@@ -335,7 +336,7 @@ func (c Config) strictFilter(link string) reconcile.Finding {
 func (b *Backend) StrictFilters() []string {
 	b.mu.Lock()
 	self := b.self
-	alone := len(b.want.routes) == 0
+	alone := b.want.direct+len(b.want.neighbors) == 0
 	tunneled := b.want.tunneled > 0
 	b.mu.Unlock()
 	if self == nil || !slices.ContainsFunc(self.PodCIDRs, func(p netip.Prefix) bool { return p.Addr().Is4() }) {

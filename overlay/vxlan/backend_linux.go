@@ -145,8 +145,8 @@ func (b *Backend) targetsForEvent(e nl.Event, on links) []reconcile.Target {
 }
 
 // Cleanup implements [overlay.Backend]. It removes the backend's device and all state on
-// it, leftovers with its alias, and the direct routes. Sysctls are not changed back: other
-// programs may now depend on them. The engine of the backend's targets must not run.
+// it, leftovers with its alias, and the direct and blackhole routes. Sysctls are not changed back:
+// other programs may now depend on them. The engine of the backend's targets must not run.
 // Cleanup does not need a topology, and also removes the state of an earlier process. A
 // VXLAN device with the same name and VNI but without an alias stays, and is an error: the
 // backend may have created it and stopped before setting the alias.

@@ -4,6 +4,7 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"maps"
 	"net/netip"
 	"slices"
 
@@ -58,6 +59,7 @@ func (b *Backend) observe(ctx context.Context) (kernelState, error) {
 	s.fdb, errs[3] = b.kernel.entries().FDB().Observe(ctx)
 	s.routes, errs[4] = routeStore(b.kernel).Observe(ctx)
 
+	maps.DeleteFunc(s.routes, func(_ routeKey, r route) bool { return r.Blackhole }) // these belong to no node
 	for key := range s.routes {
 		s.lengths[int(key.Bits)] = true
 	}

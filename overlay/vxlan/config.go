@@ -5,6 +5,7 @@ import (
 	"errors"
 	"fmt"
 	"net/netip"
+	"slices"
 	"strings"
 	"time"
 	"unicode"
@@ -42,6 +43,11 @@ type Config struct {
 	// MinimumMTU limits [Backend.MTU] to the smallest MTU that a peer advertises, so that
 	// new pods do not depend on path MTU discovery.
 	MinimumMTU bool
+
+	// PodRanges are the prefixes from which all nodes get their Pod CIDRs. Each gets a
+	// blackhole route, so that packets for a node that the topology lacks don't take the
+	// default route. They are optional, and must not contain anything else.
+	PodRanges []netip.Prefix
 
 	// Linger is the time for which the node still receives on an earlier port or VNI after
 	// the last node has stopped advertising it; default 30 s.
@@ -84,6 +90,7 @@ func (c Config) withDefaults() Config {
 	c.RouteProtocol = cmp.Or(c.RouteProtocol, 155)
 	c.Network = cmp.Or(c.Network, c.Device)
 	c.Linger = cmp.Or(c.Linger, tunnels.Linger)
+	c.PodRanges = slices.Clone(c.PodRanges)
 	return c
 }
 
@@ -110,6 +117,10 @@ func (c Config) Validate() error {
 		fmt.Sprintf("use %d to %d, or 0 for the underlay's MTU minus %d", hostnet.MinIPv6MTU, 65535-overhead, overhead))
 	refuse(c.RouteProtocol < 5 || c.RouteProtocol > 255, "routeProtocol", c.RouteProtocol,
 		"not a usable route protocol number", "use 5 to 255; the kernel and the administrator use the lower ones")
+	for _, p := range c.PodRanges {
+		refuse(hostnet.CheckPrefix(p) != nil || p.Bits() == 0, "podRanges", p, "not a valid pod range",
+			"write a network address and a length, such as 10.244.0.0/16")
+	}
 	refuse(c.Linger < 0, "linger", c.Linger, "negative",
 		"use a duration long enough for all nodes to learn of a change, or 0 for the default")
 	if reason := names.NewInterface(c.Device); reason != "" {

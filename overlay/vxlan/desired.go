@@ -6,6 +6,7 @@ import (
 	"fmt"
 	"hash/fnv"
 	"net/netip"
+	"slices"
 
 	"github.com/cnikit/cnikit/overlay"
 	"github.com/cnikit/cnikit/overlay/internal/hostnet"
@@ -20,6 +21,8 @@ type desired struct {
 	neighbors map[ip]neighbor
 	fdb       map[fdbKey]fdbEntry
 	routes    map[routeKey]route
+
+	blackholes []routeKey // among the routes, unless a peer's route has taken the key
 
 	users map[overlay.MAC]int // number of neighbors that use each forwarding entry
 	mtus  map[int]int         // number of peers that advertise an MTU
@@ -58,7 +61,29 @@ func localState(c Config, self overlay.Peer, peers int) desired {
 		names = append(names, id.Device())
 	}
 	d.sysctls = hostnet.WantedSysctls(self, !c.SkipForwarding, names...)
+	d.addBlackholes(c, self)
 	return d
+}
+
+// addBlackholes adds a route for each pod range of a family in which this node has pods. The narrower routes to Pod
+// CIDRs win, even those of another network during a migration.
+func (d *desired) addBlackholes(c Config, self overlay.Peer) {
+	ranges, _ := hostnet.SplitPodRanges(c.PodRanges, self) // the findings have the others
+	for _, r := range ranges {
+		if hostnet.TunnelAddress(self, r.Addr()).IsValid() {
+			d.blackholes = append(d.blackholes, blackholeKey(r))
+			d.routes[blackholeKey(r)] = route{Blackhole: true}
+		}
+	}
+}
+
+// blackholeKey returns the key of a pod range's route. With the usual IPv4 metric, earlier releases remove that route
+// after a rollback. The usual IPv6 metric would collide with a route of the host.
+func blackholeKey(podRange netip.Prefix) routeKey {
+	if podRange.Addr().Is4() {
+		return keyFor(podRange)
+	}
+	return newRouteKey(podRange, metricBase, 0)
 }
 
 // add adds the state of peers. It returns those that it hasn't left out as a whole.
@@ -168,7 +193,7 @@ func (d *desired) removePeer(p overlay.Peer) {
 		r, ok := d.routes[keyFor(cidr)]
 		if r.Direct {
 			d.direct--
-		} else if ok {
+		} else if ok && !r.Blackhole {
 			delete(d.neighbors, r.Via)
 			if cidr.Addr().Is4() {
 				d.tunneled--
@@ -178,7 +203,11 @@ func (d *desired) removePeer(p overlay.Peer) {
 				delete(d.fdb, fdbKey{MAC: p.MAC})
 			}
 		}
+
 		delete(d.routes, keyFor(cidr))
+		if slices.Contains(d.blackholes, keyFor(cidr)) {
+			d.routes[keyFor(cidr)] = route{Blackhole: true}
+		}
 	}
 }
 
@@ -186,10 +215,10 @@ func keyFor(cidr netip.Prefix) routeKey { return newRouteKey(cidr, Metric(cidr),
 
 // cidrTaken reports whether a Pod CIDR, or its tunnel address, already belongs to a peer or to this node.
 func (d *desired) cidrTaken(key routeKey, via ip) bool {
-	_, route := d.routes[key]
+	r, routed := d.routes[key]
 	_, neighbor := d.neighbors[via]
 	_, own := d.addresses[hostnet.HostPrefix(key.Dst.Addr())]
-	return route || neighbor || own
+	return (routed && !r.Blackhole) || neighbor || own
 }
 
 const (

@@ -42,7 +42,7 @@
 //   - routes: a peer's Pod CIDR via its tunnel address, with the own tunnel address as
 //     source; or, for a peer on a direct path, via its underlay address without a
 //     tunnel. The route has the MTU of the peer or of the path to it, if that is smaller
-//     than the own MTU.
+//     than the own MTU. Each of [Config].PodRanges has a blackhole route.
 //
 // Each IPv4 route has a metric of its own, see [Metric]. The families are independent
 // of each other: a node without IPv6 Pod CIDRs does not have IPv6 state. Both families
@@ -90,7 +90,7 @@
 //
 // The device is marked by its alias. The backend owns all state on it, and removes
 // unknown state. It owns the routes that have its protocol and lead to its device (or
-// are direct routes with its metric). It never changes or deletes other state: the
+// are direct or blackhole routes with its metric). It never changes or deletes other state: the
 // error of a key names a foreign link or route that conflicts with it, and
 // [Backend.Describe] lists other causes of lost packets. [Backend.Cleanup] removes
 // the marked state. Two backends in one namespace need different devices and route

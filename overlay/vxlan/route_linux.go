@@ -66,8 +66,10 @@ func (s *routes) observe(context.Context) (map[routeKey]route, error) {
 
 	// This can't run during the dump: a route lookup may hold the paths' lock while it waits for the connection.
 	for key, have := range seen {
-		have.PathMTU = s.kernel.routeMTU(key.prefix(), on.mtu)
-		seen[key] = have
+		if !have.Blackhole {
+			have.PathMTU = s.kernel.routeMTU(key.prefix(), on.mtu)
+			seen[key] = have
+		}
 	}
 
 	s.size = len(seen)
@@ -96,14 +98,14 @@ func (s *routes) scan(conn netConn, on links, own func(*nl.Route)) (foreign []nl
 
 // ours reports whether the backend owns a route. The route has the backend's protocol, and either leads to one
 // of its devices or has its metric, as direct routes do. Our IPv6 metric is the kernel's default, so an IPv6 route that
-// matches only by metric must also have a gateway.
+// matches only by metric must also have a gateway, unless it is a pod range's blackhole.
 func (s *routes) ours(r *nl.Route, on links) bool {
 	if r.Protocol != s.kernel.config.RouteProtocol {
 		return false
 	}
 
 	onTunnel := on.tunnel != 0 && (r.Link == on.tunnel || slices.Contains(r.Paths, on.tunnel))
-	if onTunnel || slices.Contains(on.others, r.Link) {
+	if onTunnel || slices.Contains(on.others, r.Link) || isBlackhole(r) {
 		return true
 	}
 	if r.Metric == r.Protocol && r.Gateway.IsValid() {
@@ -112,10 +114,19 @@ func (s *routes) ours(r *nl.Route, on links) bool {
 	return r.Metric == Metric(r.Dst) && (r.Dst.Addr().Is4() || r.Gateway.IsValid())
 }
 
+// isBlackhole reports whether a route is like those for pod ranges.
+func isBlackhole(r *nl.Route) bool {
+	return r.Type == unix.RTN_BLACKHOLE && keyOf(r) == blackholeKey(r.Dst)
+}
+
 func keyOf(r *nl.Route) routeKey { return newRouteKey(r.Dst, r.Metric, r.TOS) }
 
 // describeRoute converts a kernel route to the form of a wanted route.
 func describeRoute(r *nl.Route, on links) route {
+	if isBlackhole(r) {
+		return route{Blackhole: true}
+	}
+
 	have := route{
 		Via: ipOf(hostnet.NextHop(r)), Src: ipOf(r.Src), Direct: r.Link == on.parent && on.parent != 0,
 		MTU: int32(r.MTU), DeviceMTU: int32(on.mtu),
@@ -213,6 +224,12 @@ func (s *routes) send(conn netConn, on links, op nl.Op, writes []*routeWrite) {
 	s.buffer = s.buffer[:0]
 	for _, w := range writes {
 		r := s.anyRoute(w.Key)
+		if w.Desired.Blackhole {
+			r.Type = unix.RTN_BLACKHOLE
+			s.buffer = append(s.buffer, r)
+			continue
+		}
+
 		r.Gateway, r.Src = w.Desired.Via.Addr(), w.Desired.Src.Addr()
 		r.MTU = int(w.Desired.mtuOn(int32(on.mtu), s.kernel.routeMTU(r.Dst, on.mtu)))
 		r.Link = on.parent

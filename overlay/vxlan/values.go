@@ -99,11 +99,12 @@ func (k routeKey) String() string {
 	}
 }
 
-// route leads to a Pod CIDR.
+// route leads to a Pod CIDR, or drops the packets for the rest of a pod range.
 type route struct {
-	Via, Src ip
-	Direct   bool // not through the tunnel
-	Odd      routeFlaws
+	Via, Src  ip
+	Direct    bool // not through the tunnel
+	Blackhole bool // all other fields are zero
+	Odd       routeFlaws
 
 	MTU int32 // advertised by the peer; 0: unlimited
 
@@ -129,6 +130,10 @@ func (r route) equal(observed route) bool {
 }
 
 func (r route) String() string {
+	if r.Blackhole {
+		return "blackhole"
+	}
+
 	path := overlay.Tunnel
 	if r.Direct {
 		path = overlay.Direct

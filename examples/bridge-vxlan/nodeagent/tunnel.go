@@ -102,7 +102,7 @@ func (t *tunnel) wireguardFlags() agent.Feature {
 		device(f)
 		f.Var((*number)(&c.Port), "wireguard-port", "UDP port `number` that this node listens on")
 		f.Var((*prefixes)(&c.PodRanges), "wireguard-pod-ranges", "comma-separated `prefixes` covering all Pod CIDRs "+
-			"and nothing else; traffic for unknown nodes is dropped instead of leaving unencrypted")
+			"and nothing else; traffic for unknown nodes is dropped, with VXLAN too; required by -backend=wireguard")
 		f.DurationVar(&c.Keepalive, "wireguard-keepalive", 0, "`duration` between keepalives, in whole seconds; 0s: "+
 			"25s behind NAT or with -also-receive=wireguard, otherwise none")
 		f.StringVar(&c.Userspace, "wireguard-userspace", "",
@@ -123,6 +123,7 @@ func (t *tunnel) configure(a *agent.Config) error {
 	v := t.plain
 	v.Network = a.Network
 	v.MTU, v.MinimumMTU = a.MTU, t.minimumMTU
+	v.PodRanges = t.encrypted.PodRanges
 	v.SkipChecksumOffload = !t.checksumOffload
 	v.Masqueraded = !a.Filter.SkipMasquerade && !coversHost(a.Filter.KeepSource, a.Conflist.Bridge)
 
@@ -234,7 +235,10 @@ func validateVXLAN(c vxlan.Config) error {
 	if !errors.As(c.Validate(), &field) {
 		return nil
 	}
-	return fmt.Errorf("-%s=%v: %s; %s", field.Key, cmp.Or(given[field.Key], field.Value), field.Reason, field.Fix)
+
+	names := map[string]string{"podRanges": "wireguard-pod-ranges"}
+	return fmt.Errorf("-%s=%v: %s; %s", cmp.Or(names[field.Key], field.Key),
+		cmp.Or(given[field.Key], field.Value), field.Reason, field.Fix)
 }
 
 // validateWireGuard is like validateVXLAN.

@@ -22,6 +22,7 @@ func TestFlagsOfTheTunnel(t *testing.T) {
 		"-wireguard-key-file=~/key":            `-wireguard-key-file=`,
 		"-wireguard-device=a/b":                `-wireguard-device=`,
 		"-wireguard-pod-ranges=10.0.0.1":       `"10.0.0.1" is not a prefix`,
+		"-wireguard-pod-ranges=10.0.0.1/8":     `-wireguard-pod-ranges=10.0.0.1/8: not a valid pod range`,
 
 		"-also-receive=wireguard -wireguard-port=4789":          `-wireguard-port=4789: is also the -port of VXLAN`,
 		"-also-receive=wireguard -wireguard-device=cnikit.5000": `is also the -device of VXLAN`,

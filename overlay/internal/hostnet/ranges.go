@@ -21,7 +21,7 @@ func SplitPodRanges(all []netip.Prefix, self overlay.Peer) (usable []netip.Prefi
 		found = append(found, reconcile.Finding{
 			Code: codes.UnguardedPodRange, Subject: r.String(),
 			Message: fmt.Sprintf(
-				"pod range %v: contains the address of this node, so unencrypted packets to it are not blocked", r),
+				"pod range %v: contains the address of this node, so packets for its unknown pods leave unencrypted", r),
 			Fix: "list only ranges that contain nothing but pods",
 		})
 	}
