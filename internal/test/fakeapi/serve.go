@@ -112,6 +112,8 @@ func (s *Server) serve(w http.ResponseWriter, r *http.Request) error {
 		return c.reply(c.Refuse(status))
 	case c.Path == "/version":
 		return c.reply(&Reply{Body: "{}"})
+	case c.Resource == "" && strings.HasPrefix(c.Path, "/apis/"):
+		return c.reply(c.discovery())
 	case c.kind.Kind == "":
 		return c.reply(c.Refuse(http.StatusNotFound))
 	case c.Verb == "list":
