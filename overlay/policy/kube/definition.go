@@ -2,6 +2,7 @@ package kube
 
 import (
 	"context"
+	"errors"
 	"fmt"
 	"math/rand/v2"
 	"slices"
@@ -27,6 +28,11 @@ const (
 
 	guessPause = 5 * time.Second // the minimum between two tries of all versions, on a server without the CRD API
 )
+
+// ErrClusterPoliciesUnread is in the error for [Options.OnError] if the cluster has the ClusterNetworkPolicy CRD, but
+// RBAC has kept the source from listing its objects. Unlike after an outage, the delivered list was never right, so any
+// new pod may be subject to a policy that the sink lacks.
+var ErrClusterPoliciesUnread = errors.New("the cluster may have ClusterNetworkPolicies that are not enforced")
 
 // clusterVersions returns the versions that ConvertClusterPolicy reads, the preferred one first.
 func clusterVersions() []string { return []string{"v1beta1", "v1alpha2"} }
@@ -64,6 +70,7 @@ type servedAPI struct {
 	version string // to watch
 	unknown string // the served versions, if all are unknown
 	guessed bool   // the server has no CRD API, so we try each version
+	hidden  bool   // we may not list CRDs, so we ask discovery
 }
 
 // servedAPIOf picks the version to watch from the CRD. wanted is false until the CRD is established.
@@ -109,27 +116,46 @@ func (j *join) addClusterPolicies() error {
 		return err
 	}
 
+	feed := &clusterFeed{join: j}
 	j.run.loops = append(j.run.loops, func(ctx context.Context) {
 		var latest latestAPI
 		var watched *servedAPI
 		stop := func() {}
 		watcher.Run(ctx, &latest, func(failure kubewatch.Failure) {
 			served := latest.Load()
-			// Once we are guessing, the policy requests report outages, and they notice a recovery sooner.
-			if served == nil && (watched != nil || apierrors.IsNotFound(failure.Err)) {
-				served = &servedAPI{guessed: true}
-				failure = kubewatch.Failure{}
+			if other := fallback(served, watched, failure.Err); other != nil {
+				// The fallback's own requests report outages, and they notice a recovery sooner.
+				served, failure = other, kubewatch.Failure{}
 			}
 
 			if served != nil && (watched == nil || *served != *watched) {
 				stop()
 				watched = served
-				stop = spawn(ctx, func(ctx context.Context) { j.watchServedAPI(ctx, *served) })
+				stop = spawn(ctx, func(ctx context.Context) { feed.watchServedAPI(ctx, *served) })
 			}
 			j.run.report(resource.Name, failure)
 		})
 		stop()
 	})
+	return nil
+}
+
+// fallback returns another way to learn of the policies if the watch of the CRD cannot tell, or else nil. listed is
+// that watch's last result, and err its present error. A fallback lasts until the watch works.
+func fallback(listed, present *servedAPI, err error) *servedAPI {
+	hasCRD := listed != nil && *listed != servedAPI{}
+	switch {
+	case hasCRD, listed != nil && err == nil:
+		return nil
+	case present != nil && present.guessed:
+		return present
+	case apierrors.IsForbidden(err):
+		return &servedAPI{hidden: true}
+	case listed == nil && apierrors.IsNotFound(err):
+		return &servedAPI{guessed: true}
+	case present != nil && present.hidden:
+		return present
+	}
 	return nil
 }
 
@@ -144,53 +170,73 @@ func spawn(ctx context.Context, do func(context.Context)) (stop func()) {
 	}
 }
 
+// A clusterFeed delivers the cluster policies. Only one goroutine uses it at a time.
+type clusterFeed struct {
+	*join
+	unread bool // see ErrClusterPoliciesUnread; it lasts until there is no failure
+}
+
+// reportPolicies records the state of the cluster policies.
+func (f *clusterFeed) reportPolicies(failure kubewatch.Failure) {
+	f.unread = f.unread && failure.Err != nil
+	if f.unread {
+		failure.Err = fmt.Errorf("%w: %w", ErrClusterPoliciesUnread, failure.Err)
+		failure.Cause += " unread"
+	}
+	f.run.report(clusterPlural, failure)
+}
+
 // watchServedAPI watches the cluster policies in the version that the server offers, until ctx ends. If the CRD has
 // only unknown versions, it reports that and keeps the delivered policies. Without a CRD, it delivers an empty list.
-func (j *join) watchServedAPI(ctx context.Context, o servedAPI) {
+func (f *clusterFeed) watchServedAPI(ctx context.Context, o servedAPI) {
 	switch {
 	case o.version != "":
-		j.watchVersion(ctx, o.version, func(error) bool { return false })
+		f.watchVersion(ctx, o.version, func(error) bool { return false })
 	case o.unknown != "":
-		j.run.report(clusterPlural, kubewatch.Failure{Cause: o.unknown, Err: reconcile.Finding{
+		f.reportPolicies(kubewatch.Failure{Cause: o.unknown, Err: reconcile.Finding{
 			Code: codes.CRDVersion, Subject: clusterPlural,
 			Message: fmt.Sprintf("watch %s: the CRD serves the versions %s", clusterPlural, o.unknown),
 			Fix:     fmt.Sprintf("install a CRD that serves one of %v, or upgrade this program", clusterVersions()),
 		}})
+	case o.hidden:
+		retryStart(ctx, f.discover, f.reportPolicies)
 	case o.guessed:
 		for {
 			for _, version := range clusterVersions() {
-				j.watchVersion(ctx, version, apierrors.IsNotFound)
+				f.watchVersion(ctx, version, apierrors.IsNotFound)
 				if ctx.Err() != nil {
 					return
 				}
 			}
-			j.clearClusterPolicies()
+			f.clearClusterPolicies()
 			wait.Sleep(ctx, guessPause+rand.N(guessPause))
 		}
 	default:
-		j.clearClusterPolicies()
+		f.clearClusterPolicies()
 	}
 }
 
-func (j *join) clearClusterPolicies() {
-	j.changePolicies(func() { clusterSink{j}.Replace(nil) })
-	j.run.report(clusterPlural, kubewatch.Failure{})
+func (f *clusterFeed) clearClusterPolicies() {
+	f.changePolicies(func() { clusterSink{f.join}.Replace(nil) })
+	f.reportPolicies(kubewatch.Failure{})
+}
+
+func (f *clusterFeed) policyResource(version string) kubewatch.Resource {
+	return kubewatch.Resource{
+		Group: clusterGroup, Version: version, Kind: "ClusterNetworkPolicy", Name: clusterPlural,
+		Urgent:   f.run.opts.Waiting,
+		NotFound: "the CRD " + definitionName + " may have just changed; " + kubewatch.Again,
+	}
 }
 
 // watchVersion watches one API version of the policies, until ctx ends or final returns true for an error.
-func (j *join) watchVersion(ctx context.Context, version string, final func(error) bool) {
+func (f *clusterFeed) watchVersion(ctx context.Context, version string, final func(error) bool) {
 	ctx, cancel := context.WithCancel(ctx)
 	defer cancel()
 
-	resource := kubewatch.Resource{
-		Group: clusterGroup, Version: version, Kind: "ClusterNetworkPolicy", Name: clusterPlural,
-		Urgent:   j.run.opts.Waiting,
-		NotFound: "the CRD " + definitionName + " may have just changed; " + kubewatch.Again,
-	}
-	report := func(failure kubewatch.Failure) { j.run.report(clusterPlural, failure) }
-
+	listed := false
 	retryStart(ctx, func(ctx context.Context) error {
-		watcher, err := newWatcher(j.run.Source, resource, clusterPolicyOf)
+		watcher, err := newWatcher(f.run.Source, f.policyResource(version), clusterPolicyOf)
 		if err != nil {
 			return err
 		}
@@ -201,10 +247,51 @@ func (j *join) watchVersion(ctx context.Context, version string, final func(erro
 				cancel()
 				return
 			}
-			j.changePolicies(func() { q.deliver(clusterSink{j}) })
-			report(failure)
+			f.changePolicies(func() { q.deliver(clusterSink{f.join}) })
+
+			listed = listed || failure.Err == nil
+			f.unread = f.unread || (!listed && apierrors.IsForbidden(failure.Err))
+			f.reportPolicies(failure)
 		})
-	}, report)
+	}, f.reportPolicies)
+}
+
+// discover asks discovery whether the CRD exists, until ctx ends. While it does not, the missing permission is harmless,
+// and the list of policies is empty.
+func (f *clusterFeed) discover(ctx context.Context) error {
+	watcher, err := newWatcher(f.run.Source, f.policyResource(clusterVersions()[0]), clusterPolicyOf)
+	if err != nil {
+		return err
+	}
+
+	cleared := false
+	watcher.Discover(ctx, clusterVersions(), func(served bool, failure kubewatch.Failure) {
+		switch {
+		case served:
+			f.unread = true
+			f.reportPolicies(definitionForbidden("the CRD " + definitionName + " exists"))
+		case apierrors.IsForbidden(failure.Err):
+			f.reportPolicies(definitionForbidden("discovery is forbidden, too"))
+		case failure.Err == nil && !cleared:
+			cleared = true
+			f.run.opts.Log.Info("cannot list CRDs; before you install the ClusterNetworkPolicy CRD, " + clusterRBACFix)
+			f.clearClusterPolicies()
+		default:
+			f.reportPolicies(failure)
+		}
+	})
+	return nil
+}
+
+const clusterRBACFix = "add the verbs list and watch on customresourcedefinitions and " + clusterPlural +
+	" to the ClusterRole of this user"
+
+// definitionForbidden returns the failure of a source that may not list CRDs, and says why that matters.
+func definitionForbidden(circumstance string) kubewatch.Failure {
+	return kubewatch.Failure{Cause: circumstance, Err: reconcile.Finding{
+		Code: codes.APIForbidden, Subject: clusterPlural,
+		Message: "list customresourcedefinitions: forbidden, and " + circumstance, Fix: clusterRBACFix,
+	}}
 }
 
 // A clusterObject is a ClusterNetworkPolicy. Its spec is untyped, so that a malformed one does not fail the whole list.

@@ -120,7 +120,8 @@ func New(cfg *rest.Config, o Options) (*Source, error) {
 //
 // If the sink takes cluster policies, Run needs [Options.Node] and a configuration. It delivers an empty list while the
 // ClusterNetworkPolicy CRD is absent, and notices at once when that changes. A CRD that does not serve v1beta1 or
-// v1alpha2 is a failure. Nodes are watched only while a policy selects some, and for five more minutes.
+// v1alpha2 is a failure. Nodes are watched only while a policy selects some, and for five more minutes. If Run may not
+// list CRDs, it asks discovery every 10 to 20 seconds, and reports [ErrClusterPoliciesUnread] once the CRD exists.
 //
 // While the API server is down, Run sends one cheap request every two to four seconds, and its success restarts all
 // watches. A request that is refused, also for overload, is retried at first after a second and later after 30 to 60
