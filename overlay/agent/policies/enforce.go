@@ -3,6 +3,7 @@ package policies
 import (
 	"cmp"
 	"context"
+	"errors"
 	"net/netip"
 	"slices"
 	"sync"
@@ -122,6 +123,7 @@ func (p *policies) gated() bool { return conflist.Services(p.node.Config().Serve
 // errorRecorder returns a callback that stores the source's error in field and refreshes the agent's status.
 func (p *policies) errorRecorder(field *atomic.Pointer[error]) func(error) {
 	return func(err error) {
+		err = withFlagFixes(err)
 		field.Store(&err)
 		p.node.Refresh()
 	}
@@ -171,7 +173,10 @@ func (p *policies) run(ctx context.Context) error {
 	p.gate.start(ctx)
 
 	source := policykube.Options{
-		OnError:   p.errorRecorder(&p.sourceErr),
+		OnError: func(err error) {
+			p.gate.setUnreadTiers(errors.Is(err, policykube.ErrClusterPoliciesUnread))
+			p.errorRecorder(&p.sourceErr)(err)
+		},
 		Waiting:   func() bool { return p.waiting.Load() > 0 },
 		OnAllPods: p.noteAllPods,
 		OnPeers: func(missing bool, err error) {
@@ -211,7 +216,9 @@ func (p *policies) plan(ctx context.Context) error {
 	defer following.Wait()
 	ctx, fail := context.WithCancelCause(ctx)
 	defer fail(nil)
-	following.Go(func() { fail(p.runSource(ctx, p.enforcer.Sink(), policykube.Options{OnError: fail})) })
+
+	onError := func(err error) { fail(withFlagFixes(err)) }
+	following.Go(func() { fail(p.runSource(ctx, p.enforcer.Sink(), policykube.Options{OnError: onError})) })
 
 	for p.enforcer.Rules() == nil {
 		if !wait.Sleep(ctx, pollInterval) {

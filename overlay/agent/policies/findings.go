@@ -125,6 +125,11 @@ func (p *policies) blockers() reconcile.Findings {
 			Level: reconcile.Blocker, Code: codes.RolloutBlocked, Subject: "policies",
 			Message: strings.Join(append([]string{reason}, text.Causes(sourceErr)...), ": "),
 		}}
+	case p.gate.unreadTiers.Load():
+		return reconcile.Findings{{
+			Level: reconcile.Blocker, Code: codes.RolloutBlocked, Subject: "policies",
+			Message: strings.Join(append([]string{"no new pod can start"}, text.Causes(sourceErr)...), ": "),
+		}}
 	case !p.gate.hasPolicies():
 		return nil
 	case p.unfiltered:

@@ -55,6 +55,7 @@ type gate struct {
 
 	wasIdle     atomic.Bool
 	awaitsTiers atomic.Bool // the gate file does not cover cluster policies, and they are not listed yet
+	unreadTiers atomic.Bool // the cluster has their CRD, but the agent may not read them
 
 	mu       sync.Mutex
 	loaded   bool
@@ -102,11 +103,11 @@ func (g *gate) hasPolicies() bool { return len(g.gatedNamespaces().Closed) > 0 }
 
 // isOpen reports whether we know that no policy selects pods in the namespace.
 func (g *gate) isOpen(namespace string) bool {
-	return g.known() && !g.awaitsTiers.Load() && !g.gatedNamespaces().Closes(namespace)
+	return g.known() && !g.lacksTiers() && !g.gatedNamespaces().Closes(namespace)
 }
 
 // idle reports whether the cluster is known to have no policies.
-func (g *gate) idle() bool { return g.known() && !g.awaitsTiers.Load() && !g.hasPolicies() }
+func (g *gate) idle() bool { return g.known() && !g.lacksTiers() && !g.hasPolicies() }
 
 // start attaches the running pods.
 func (g *gate) start(ctx context.Context) {

@@ -154,7 +154,7 @@ func tieredPath(c agent.Config) string {
 // removed, so that all new pods wait until those are listed.
 func (g *gate) writeFile() error {
 	switch {
-	case g.awaitsTiers.Load():
+	case g.lacksTiers():
 		return removeFile(remote.GatePath(g.socket))
 	case !g.known():
 		return nil
