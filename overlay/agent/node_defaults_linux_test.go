@@ -1,12 +1,15 @@
 package agent_test
 
 import (
+	"net/netip"
 	"os"
+	"path/filepath"
 	"strings"
 	"testing"
 
 	"github.com/stretchr/testify/require"
 
+	"github.com/cnikit/cnikit/cni/cnitest"
 	"github.com/cnikit/cnikit/internal/codes"
 )
 
@@ -15,7 +18,7 @@ func TestAHostWithTheSysctlsOfKind(t *testing.T) {
 	c := newCluster(t, 2)
 	h := c.hosts[0]
 	h.do(t, "sysctl net.ipv4.conf.all.rp_filter=1 net.ipv4.conf.eth0.rp_filter=1 net.bridge.bridge-nf-call-iptables=0")
-	client := c.start(t, "-plugin=auto", "-keep-source=10.0.0.0/8").pods[0]
+	client := c.start(t, "-keep-source=10.0.0.0/8").pods[0]
 
 	server := h.runPod(t, "server")
 	h.do(t, "iptables -t nat -A PREROUTING -d 10.96.0.1 -p tcp -j DNAT --to-destination "+server.endpoint())
@@ -38,8 +41,7 @@ func TestAHealthyStartIsQuiet(t *testing.T) {
 	t.Cleanup(func() { os.RemoveAll(onDisk) })
 
 	api := newShopAPI(t, h)
-	h.startOn(t, api, h.pluginFlags(t, "-network-policy", "-plugin=auto", "-data-dir", onDisk,
-		"-conflist-template", h.path("absent"))...)
+	h.startWithDefaultsOn(t, api, h.pluginFlags(t, "-data-dir", onDisk, "-conflist-template", h.path("absent"))...)
 	h.awaitPage(t, strictProbe, "200 OK")
 	h.awaitStatus(t, isSettled)
 
@@ -61,4 +63,64 @@ func TestCheckPassesDespiteAFaultThatCostsNoTraffic(t *testing.T) {
 	r := h.check(t, exitOK)
 	r.require(t, "note", "agent", unwritable)
 	r.require(t, "ok", "agent", finding{})
+}
+
+func TestAnAgentWithoutFlagsEnforcesAllPolicies(t *testing.T) {
+	t.Parallel()
+	r := newClusterPolicyRig(t)
+	r.api.putJSON("NetworkPolicy", `{"metadata":{"namespace":"shop","name":"other"},
+		"spec":{"podSelector":{"matchLabels":{"app":"other"}},"policyTypes":["Egress"]}}`)
+	r.do(t, "iptables-nft -P FORWARD DROP")
+	r.startWithDefaultsOn(t, r.api, r.pluginFlags(t)...)
+	r.awaitPage(t, strictProbe, "200 OK")
+
+	system, web, db, other := r.add("system/system"), r.add("shop/web"), r.add("shop/db"), r.add("shop/other")
+	node := netip.MustParseAddr("192.0.2.1")
+	web.reach(t, db.ips[0])
+	web.reach(t, node)
+	other.requireCutOff(t, db.ips[0], "by its NetworkPolicy")
+	other.requireCutOff(t, node, "its own node is no exception")
+	system.requireCutOff(t, db.ips[0], "by the cluster policy")
+}
+
+func TestThePluginOfANodeWithATopologyFileAndWithoutBridgeNetfilter(t *testing.T) {
+	t.Parallel()
+	hadTheBridge := func(t *testing.T, h *host, _ string) {
+		h.startReady(t, h.pluginFlags(t)...)
+		h.stop(t)
+		require.NoError(t, os.Remove(h.statusFile()))
+	}
+
+	for name, c := range map[string]struct {
+		prepare func(t *testing.T, h *host, image string)
+		flags   []string
+		want    string
+	}{
+		"a new node":         {prepare: func(*testing.T, *host, string) {}, want: "cnikit-ptp"},
+		"a former bridge":    {prepare: hadTheBridge, want: "cnikit-bridge"},
+		"the same with auto": {prepare: hadTheBridge, flags: []string{"-plugin=auto"}, want: "cnikit-ptp"},
+		"the host's bridge": {
+			prepare: func(t *testing.T, h *host, _ string) { h.do(t, "ip link add cni0 up type bridge") },
+			want:    "cnikit-bridge",
+		},
+		"an image without ptp": {
+			prepare: func(t *testing.T, _ *host, image string) {
+				require.NoError(t, os.Remove(filepath.Join(image, "cnikit-ptp")))
+			},
+			want: "cnikit-bridge",
+		},
+	} {
+		t.Run(name, func(t *testing.T) {
+			t.Parallel()
+			cnitest.NeedRoot(t)
+			h, image := newHost(t, nodeA()), imageDir(t)
+			c.prepare(t, h, image)
+
+			h.startInMounts(t, "mount -t tmpfs none /proc/sys/net/bridge",
+				append([]string{"-bin-dir", h.path("bin"), "-executables", image}, c.flags...)...)
+			h.awaitStatus(t, isReady)
+			require.Contains(t, readText(t, h.conflist()), c.want)
+			h.addPod(t, "web").reach(t, h.addPod(t, "db").ips[0])
+		})
+	}
 }
