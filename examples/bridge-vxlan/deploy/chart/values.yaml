@@ -38,8 +38,9 @@ mtu: 0
 # https://github.com/cnikit/cnikit/blob/main/docs/run/configure.md#change-port-vni-or-mtu
 port: 0
 vni: 0
-# The cluster's pod ranges, such as [10.244.0.0/16, "fd00:10:244::/56"]. Set them for WireGuard: it then drops packets
-# for the pods of an unknown or deleted Node, which would otherwise leave unencrypted.
+# The cluster's pod ranges, such as [10.244.0.0/16, "fd00:10:244::/56"]. They must contain nothing but Pod CIDRs.
+# Nodes drop packets for addresses in them that belong to no Node, such as a deleted one's pods. Without the ranges,
+# these packets follow the default route unencrypted, so backend wireguard requires them.
 podRanges: []
 # A second backend to accept while you switch a running cluster. The switch takes three steps.
 # See https://github.com/cnikit/cnikit/blob/main/docs/run/encrypt-traffic.md#a-running-cluster

@@ -185,7 +185,7 @@ func (s tools) testTakeOver() {
 	require.Equal(s, before.Spec, after.Spec)
 	require.Equal(s, before.Generation, after.Generation)
 
-	refusal, err := s.helm("upgrade", "cnikit", s.chart, "--set=backend=wireguard").CombinedOutput()
+	refusal, err := s.helm("upgrade", "cnikit", s.chart, "--set="+wireguard).CombinedOutput()
 	require.Error(s, err)
 	require.Contains(s, string(refusal), "would not reach the nodes that still have vxlan")
 

@@ -100,13 +100,13 @@ func TestOnlySomeValuesAddSysAdmin(t *testing.T) {
 	s := newTools(t)
 	for values, want := range map[string]bool{
 		"image.tag=v2": false, "mtu=0,port=4799,vni=7": false,
-		"backend=wireguard,bandwidth=true,flowtable=true,monitoring=true": false,
-		"extraArgs={-port=4799,-accept-forward}":                          false,
+		wireguard + ",bandwidth=true,flowtable=true,monitoring=true": false,
+		"extraArgs={-port=4799,-accept-forward}":                     false,
 
 		"extensions=true": true, "gc=true": true, "namespaces=true": true, "extraArgs={--check-interval=1h}": true,
 
 		// These change the MTU of running pods.
-		"alsoReceive=wireguard": true, "flannel=beside": true, "backend=wireguard,interruptTraffic=true": true,
+		"alsoReceive=wireguard": true, "flannel=beside": true, wireguard + ",interruptTraffic=true": true,
 		"extraArgs={-port=4799,-mtu=1400}": true, "extraArgs={-minimum-mtu}": true, "mtu=1400": true,
 	} {
 		require.Equal(t, want, hasSysAdmin(s.pod(values)), values)
@@ -259,11 +259,11 @@ func TestValues(t *testing.T) {
 	})
 	s.run("WireGuard", func(s tools) {
 		for values, flags := range map[string][]string{
-			"backend=wireguard": {"-backend=wireguard"},
+			wireguard: {"-backend=wireguard"},
 			"backend=wireguard,podRanges={10.244.0.0/16,fd00::/56}": {"-wireguard-pod-ranges=10.244.0.0/16,fd00::/56"},
 
-			"alsoReceive=wireguard":               {"-also-receive=wireguard"},
-			"backend=wireguard,alsoReceive=vxlan": {"-backend=wireguard", "-also-receive=vxlan"},
+			"alsoReceive=wireguard":          {"-also-receive=wireguard"},
+			wireguard + ",alsoReceive=vxlan": {"-backend=wireguard", "-also-receive=vxlan"},
 		} {
 			all := s.template("--set=directories.keys=/keys," + values)
 			ds := s.daemonSet(all, "cnikit")
@@ -316,11 +316,11 @@ func TestTunnelValues(t *testing.T) {
 	preset := "--values=" + filepath.Join(s.deploy, "from-flannel.yaml")
 
 	for flag, want := range map[string][]string{
-		"--set=mtu=0,port=0,vni=0":                   {},
-		"--set=mtu=null,port=null,vni=null":          {}, // as with the reused values of an earlier chart
-		"--set=mtu=1400,port=4799,vni=7":             {"-mtu=1400", "-port=4799", "-vni=7"},
-		"--set=mtu=1400,extraArgs={-port=4799}":      {"-mtu=1400", "-port=4799"},
-		"--set=mtu=1400,port=8472,backend=wireguard": {"-mtu=1400", "-port=8472"},
+		"--set=mtu=0,port=0,vni=0":              {},
+		"--set=mtu=null,port=null,vni=null":     {}, // as with the reused values of an earlier chart
+		"--set=mtu=1400,port=4799,vni=7":        {"-mtu=1400", "-port=4799", "-vni=7"},
+		"--set=mtu=1400,extraArgs={-port=4799}": {"-mtu=1400", "-port=4799"},
+		"--set=mtu=1400,port=8472," + wireguard: {"-mtu=1400", "-port=8472"},
 
 		largestVNI: {"-vni=16777215"},
 		preset:     {"-port=8472"},
@@ -389,6 +389,8 @@ func TestBadValues(t *testing.T) {
 		"podRanges={10.444.0.0/16,10.0.0.0/33}":  {"/podRanges/0", "/podRanges/1"},
 		"podRanges={10.244.0.0}":                 {"podRanges"},
 		"backend=wireguard,podRanges={}":         {"podRanges: has an empty", "$POD_RANGES", "--cluster-cidr"},
+		"backend=wireguard":                      {"podRanges: is empty", "unencrypted", "--cluster-cidr"},
+		"backend=wireguard,alsoReceive=vxlan":    {"podRanges: is empty"},
 		"alsoReceive=vxlan":                      {"is already the backend"},
 		"extraArgs={-backend=wireguard}":         {"set the value backend"},
 		"bandwidth=10M":                          {"/bandwidth"},

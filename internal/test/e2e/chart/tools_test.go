@@ -26,6 +26,9 @@ import (
 const (
 	patience = 2 * time.Minute
 
+	// wireguard has the values that this backend needs.
+	wireguard = "backend=wireguard,podRanges={10.244.0.0/16}"
+
 	// everyComponent turns on the values of all components.
 	everyComponent = "--set=advertise=true,events=true,extensions=true,gc=true,gcContainerd=true,monitoring=true," +
 		"namespaces=true,nodeCondition=true,policyPublish=true"

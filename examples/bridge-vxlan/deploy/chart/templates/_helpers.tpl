@@ -4,10 +4,17 @@ labels:
   app.kubernetes.io/name: cnikit
 {{- end }}
 
+{{/* A string on one line, quoted if YAML would read it as something else, such as the namespaces 2024 and no. */}}
+{{- define "cnikit.text" -}}
+{{ contains "\n" (toYaml .) | ternary (toJson .) (toYaml .) }}
+{{- end }}
+
 {{/* The keys that all containers share. */}}
 {{- define "cnikit.image" -}}
 {{- $image := .Values.image -}}
-image: {{ $image.repository }}:{{ $image.tag | default .Chart.AppVersion }}{{ with $image.digest }}@{{ . }}{{ end }}
+{{- $name := print $image.repository ":" ($image.tag | default .Chart.AppVersion) -}}
+{{- with $image.digest }}{{ $name = print $name "@" . }}{{ end -}}
+image: {{ include "cnikit.text" $name }}
 imagePullPolicy: {{ $image.pullPolicy }}
 terminationMessagePolicy: FallbackToLogsOnError
 {{- end }}
@@ -15,7 +22,7 @@ terminationMessagePolicy: FallbackToLogsOnError
 {{/* The keys that all pods share. */}}
 {{- define "cnikit.pod" -}}
 {{- with .Values.priorityClassName -}}
-priorityClassName: {{ . }}
+priorityClassName: {{ include "cnikit.text" . }}
 {{ end -}}
 hostNetwork: true # the pod runs without a pod network
 securityContext:
@@ -72,11 +79,11 @@ terminationGracePeriodSeconds: 5 # the program ends at once
 {{- $directories := include "cnikit.directories" . | fromYaml -}}
 - name: plugins
   hostPath:
-    path: {{ toYaml $directories.plugins }}
+    path: {{ include "cnikit.text" $directories.plugins }}
     type: DirectoryOrCreate
 - name: conflists
   hostPath:
-    path: {{ toYaml $directories.conflists }}
+    path: {{ include "cnikit.text" $directories.conflists }}
     type: DirectoryOrCreate
 - name: state # status and locks, shared with the plugins
   hostPath:
@@ -88,7 +95,7 @@ terminationGracePeriodSeconds: 5 # the program ends at once
     type: DirectoryOrCreate
 - name: keys # the private key for -backend=wireguard
   hostPath:
-    path: {{ toYaml $directories.keys }}
+    path: {{ include "cnikit.text" $directories.keys }}
     type: DirectoryOrCreate
 - name: filesystems # to remove the programs of the component extensions; not every kernel has /sys/fs/bpf
   hostPath:
@@ -114,7 +121,7 @@ roleRef:
 subjects:
   - kind: ServiceAccount
     name: cnikit
-    namespace: {{ (first .).Release.Namespace }}
+    namespace: {{ include "cnikit.text" (first .).Release.Namespace }}
 {{- end }}
 
 {{/* One RBAC permission of the agent. The argument is a list of the root, a name, a verb and a resource of the core group. */}}

@@ -5,7 +5,7 @@ apiVersion: apps/v1
 kind: DaemonSet
 metadata:
   name: cnikit
-  namespace: {{ .Release.Namespace }}
+  namespace: {{ include "cnikit.text" .Release.Namespace }}
   {{- include "cnikit.labels" . | nindent 2 }}
 spec:
   selector:
@@ -246,7 +246,7 @@ spec:
             type: Directory
         - name: namespaces # of pods older than the agent; entering them needs SYS_ADMIN, see the component namespaces
           hostPath:
-            path: {{ toYaml $directories.namespaces }}
+            path: {{ include "cnikit.text" $directories.namespaces }}
             type: DirectoryOrCreate
         - name: settings # conflist.template, for a network with other plugins
           configMap:

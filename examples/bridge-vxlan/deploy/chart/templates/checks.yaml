@@ -13,10 +13,10 @@
 {{- if eq .Values.backend (.Values.alsoReceive | default "") }}
 {{- fail (printf "alsoReceive: %s is already the backend; name the other one, or leave it empty" .Values.backend) }}
 {{- end }}
+{{- $rangesFix := "set it to the controller manager's --cluster-cidr, such as 10.244.0.0/16" }}
 {{- /* The schema lets this pass, because its message would only show a pattern. */}}
 {{- if has "" (.Values.podRanges | default list) }}
-{{- $fix := "set it to the controller manager's --cluster-cidr, such as 10.244.0.0/16" }}
-{{- fail (printf "podRanges: has an empty range, perhaps because $POD_RANGES is unset; %s" $fix) }}
+{{- fail (printf "podRanges: has an empty range, perhaps because $POD_RANGES is unset; %s" $rangesFix) }}
 {{- end }}
 {{- $direct := .Values.directRoutes | default "never" }}
 {{- if ne $direct "never" }}
@@ -28,6 +28,11 @@
 {{- fail (printf "extraArgs: %q would override directRoutes=%s; remove it" . $direct) }}
 {{- end }}
 {{- end }}
+{{- end }}
+{{- $rangesInArgs := regexMatch "(^| )--?wireguard-pod-ranges=[^ ]" (join " " .Values.extraArgs) }}
+{{- if and (eq .Values.backend "wireguard") (not (or .Values.podRanges $rangesInArgs .Values.uninstall)) }}
+{{- $leak := "backend=wireguard would send packets for the pods of an unknown or deleted Node unencrypted" }}
+{{- fail (printf "podRanges: is empty, so %s; %s" $leak $rangesFix) }}
 {{- end }}
 {{- range $arg := .Values.extraArgs }}
 {{- $name := splitList "=" $arg | first | trimAll "-" }}

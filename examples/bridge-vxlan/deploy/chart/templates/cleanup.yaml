@@ -17,7 +17,7 @@ annotations:
 apiVersion: v1
 kind: ServiceAccount
 metadata:
-  namespace: {{ .Release.Namespace }}
+  namespace: {{ include "cnikit.text" .Release.Namespace }}
   {{- include "cnikit.cleanup" $released | nindent 2 }}
 ---
 apiVersion: rbac.authorization.k8s.io/v1
@@ -46,13 +46,13 @@ roleRef:
 subjects:
   - kind: ServiceAccount
     name: cnikit-cleanup
-    namespace: {{ .Release.Namespace }}
+    namespace: {{ include "cnikit.text" .Release.Namespace }}
 ---
 # Removes the annotations and conditions of the network from Nodes and Pods.
 apiVersion: batch/v1
 kind: Job
 metadata:
-  namespace: {{ .Release.Namespace }}
+  namespace: {{ include "cnikit.text" .Release.Namespace }}
   {{- include "cnikit.cleanup" $released | nindent 2 }}
     {{- if $released }}
     helm.sh/hook-weight: "1" # after its RBAC objects

@@ -3,7 +3,7 @@ apiVersion: v1
 kind: ConfigMap
 metadata:
   name: cnikit
-  namespace: {{ .Release.Namespace }}
+  namespace: {{ include "cnikit.text" .Release.Namespace }}
   {{- include "cnikit.labels" . | nindent 2 }}
 data:
   conflist.template: {{ toJson .Values.conflistTemplate }}

@@ -16,7 +16,7 @@ spec:
         - kind: ServiceAccount
           serviceAccount:
             name: cnikit
-            namespace: {{ .Release.Namespace }}
+            namespace: {{ include "cnikit.text" .Release.Namespace }}
       resourceRules:
         - {verbs: [list, watch], apiGroups: ["*"], resources: ["*"], namespaces: ["*"], clusterScope: true}
 {{- end }}

@@ -4,7 +4,7 @@ apiVersion: monitoring.coreos.com/v1
 kind: PodMonitor
 metadata:
   name: cnikit
-  namespace: {{ .Release.Namespace }}
+  namespace: {{ include "cnikit.text" .Release.Namespace }}
   {{- include "cnikit.labels" . | nindent 2 }}
     {{- with .Values.podMonitor.labels }}{{ toYaml . | nindent 4 }}{{ end }}
 spec:
@@ -23,7 +23,7 @@ apiVersion: monitoring.coreos.com/v1
 kind: PrometheusRule
 metadata:
   name: cnikit
-  namespace: {{ .Release.Namespace }}
+  namespace: {{ include "cnikit.text" .Release.Namespace }}
   {{- include "cnikit.labels" . | nindent 2 }}
     {{- with .Values.prometheusRule.labels }}{{ toYaml . | nindent 4 }}{{ end }}
 spec:

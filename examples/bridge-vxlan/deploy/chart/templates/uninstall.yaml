@@ -16,7 +16,7 @@ apiVersion: apps/v1
 kind: DaemonSet
 metadata:
   name: cnikit-uninstall
-  namespace: {{ .Release.Namespace }}
+  namespace: {{ include "cnikit.text" .Release.Namespace }}
   labels:
     app.kubernetes.io/name: cnikit-uninstall
 spec:

@@ -3,7 +3,7 @@ apiVersion: v1
 kind: ServiceAccount
 metadata:
   name: cnikit
-  namespace: {{ .Release.Namespace }}
+  namespace: {{ include "cnikit.text" .Release.Namespace }}
   {{- include "cnikit.labels" . | nindent 2 }}
 ---
 # The agent reads the Pod CIDRs and addresses of all Nodes. Each feature that writes to the API has
