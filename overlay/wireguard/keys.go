@@ -192,13 +192,19 @@ func removeLeftovers(keyFile string) error {
 
 // removeSecrets removes all private keys. The current one goes last, so that [wasUsed] shows an unfinished removal.
 func removeSecrets(keyFile string) error {
-	if err := errors.Join(removeLeftovers(keyFile), disk.Remove(nextOf(keyFile))); err != nil {
+	if err := removeLeftovers(keyFile); err != nil {
 		return err
 	}
-	if err := disk.Remove(keyFile); err != nil {
-		return err
+
+	for _, path := range []string{nextOf(keyFile), keyFile, usedOf(keyFile)} {
+		if _, err := os.Lstat(path); errors.Is(err, fs.ErrNotExist) {
+			continue // a read-only disk refuses to remove even a missing file
+		}
+		if err := disk.Remove(path); err != nil {
+			return err
+		}
 	}
-	return disk.Remove(usedOf(keyFile))
+	return nil
 }
 
 // usedOf returns the file with the public key that a backend has last run with. After a reboot, only this file tells a
