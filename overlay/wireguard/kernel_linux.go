@@ -207,8 +207,8 @@ func (b *Backend) Cleanup(ctx context.Context) error {
 		b.kernel.removeDevices,
 		func() error { return s.routes.Clear(ctx) },
 		func() error { return s.blackholes.Clear(ctx) },
-		func() error { return removeSecrets(b.config.KeyFile) }, // while Present still finds the guard
 		b.kernel.guard.remove,
+		func() error { return removeSecrets(b.config.KeyFile) },
 	} {
 		err := ctx.Err()
 		if err == nil {
