@@ -21,8 +21,7 @@ func (d *Disks) Check(dir string, withContent bool) error {
 		err = disk.CheckAlive(filepath.Join(dir, "lock")) // every directory of leases has this file
 	}
 
-	// The agent's container may mount the directory read-only, or lack it and have a read-only root.
-	if errors.Is(err, syscall.EROFS) && !d.wasWritable[dir] && MountOf(dir).readOnlyView {
+	if errors.Is(err, syscall.EROFS) && !d.wasWritable[dir] && mayBeOurView(MountOf(dir)) {
 		return nil
 	}
 	if errors.Is(err, syscall.EACCES) { // the plugins have all privileges
@@ -37,4 +36,11 @@ func (d *Disks) Check(dir string, withContent bool) error {
 	}
 	d.wasWritable[dir] = true
 	return disk.CheckSpace(nearestDir(dir), withContent)
+}
+
+// mayBeOurView reports whether a read-only mount may say nothing about the host. The agent's container may have a
+// read-only volume, or lack the volume and have a read-only root.
+func mayBeOurView(m Mount) bool {
+	containerRoot := m.point == "/" && m.Kind == "overlay"
+	return m.readOnlyView || containerRoot
 }
