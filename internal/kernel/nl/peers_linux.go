@@ -26,8 +26,12 @@ const noNetNSID = math.MaxUint32
 // It needs no access to a file of that namespace. The list is empty if both ends are in this namespace, or the other
 // namespace is gone. Before Linux 4.20 the error matches [errors.ErrUnsupported].
 func (c *Conn) PeerAddrs(end netlink.Link) ([]netip.Addr, error) {
-	id := uint32(end.Attrs().NetNsID)
-	return dump(c, "list", "addresses behind "+describe(end), func() (addrs []netip.Addr, _ error) {
+	return c.addrsByID(uint32(end.Attrs().NetNsID), "addresses behind "+describe(end))
+}
+
+// addrsByID returns the addresses of global scope in the namespace that has an ID in this one.
+func (c *Conn) addrsByID(id uint32, object string) ([]netip.Addr, error) {
+	return dump(c, "list", object, func() (addrs []netip.Addr, _ error) {
 		if id == noNetNSID {
 			return nil, nil
 		}
