@@ -1,6 +1,7 @@
 package agent_test
 
 import (
+	"fmt"
 	"net/netip"
 	"os"
 	"regexp"
@@ -11,6 +12,7 @@ import (
 	"github.com/stretchr/testify/assert"
 	"github.com/stretchr/testify/require"
 
+	"github.com/cnikit/cnikit/cni/cnitest"
 	"github.com/cnikit/cnikit/internal/codes"
 )
 
@@ -127,4 +129,28 @@ func TestAPortWithoutAKnownIPKeepsAllLeases(t *testing.T) {
 	vm.vanish(t)
 	h.awaitLeasesOf(t)
 	h.awaitNoFinding(t, doubt)
+}
+
+// The network had another plugin before, whose pod has no link on the host. The agent may not enter its namespace.
+func TestAPodWithoutAHostLinkKeepsItsLease(t *testing.T) {
+	cnitest.NeedRoot(t)
+	t.Parallel()
+	h := newHost(t, newNode("a", "192.0.2.1", "10.208.6.0/29", "fd00:208:6::/64"))
+	former := h.newPod(t, "former")
+	former.inside().do(t, "ip addr add 10.208.6.2/32 dev lo scope global")
+	for i, id := range []string{"former", "b", "c", "d", "e"} {
+		h.putLease(t, "cnikit", fmt.Sprint("10.208.6.", i+2), id+"\r\neth0")
+	}
+
+	// As with the chart, the agent sees an older pod's mount, and only an empty file for a newer one.
+	mounts := `mkdir "$0"; mount -t tmpfs none "$0"; mkdir -p "$0/netns" "$0/${1#/run/}"
+		touch "$0/netns/older" "$0/netns/newer"; mount --bind "$1" "$0/${1#/run/}"; mount --bind "$2" "$0/netns/older"
+		mount --rbind "$0" /run; shift 2; exec "$@"`
+	container := []string{"--mount", "sh", "-ec", mounts, h.path("run"), h.run, former.ns.Path()}
+	agent := h.confine(t, append([]string{"run", "-gc-grace=0s"}, h.fileFlags()...))
+	h.launch(t, h.node.Logged(t, cnitest.Tool(t, "unshare"), slices.Concat(container, agent)...))
+
+	former.ips = []netip.Addr{netip.MustParseAddr("10.208.6.2")}
+	h.awaitLog(t, "lease of a dead pod freed", 4)
+	h.awaitLeasesOf(t, former)
 }

@@ -37,6 +37,9 @@ func (r *Reclaimer) findDead(ctx context.Context, file conflist.File) ([]lease, 
 	if err := r.addKnownToRuntime(ctx, alive); err != nil {
 		return nil, err
 	}
+	if err := addMounted(leases, alive); err != nil {
+		return nil, err
+	}
 	if leases = slices.DeleteFunc(leases, isAlive); len(leases) == 0 {
 		return nil, nil
 	}
@@ -127,6 +130,18 @@ func (r *Reclaimer) addKnownToRuntime(ctx context.Context, alive map[string]bool
 	listed, err := r.Settings.Sandboxes(ctx)
 	for id := range listed { // a stopped pod still gets its DEL
 		alive[id] = true
+	}
+	return err
+}
+
+// addMounted adds the containers whose IPs are in a mounted namespace. An earlier conflist of the network may have had a
+// plugin without links on the host, such as macvlan, and package orphan needs CAP_SYS_ADMIN to find its pods.
+func addMounted(leases []lease, alive map[string]bool) error {
+	addrs, err := host.MountedAddresses(host.NamespaceDir)
+	for _, l := range leases {
+		if slices.Contains(addrs, l.Address) {
+			alive[l.Owner.ContainerID] = true
+		}
 	}
 	return err
 }
