@@ -78,6 +78,7 @@ func (x *index) compile() *Rules {
 	x.invalidateDrafts()
 	next := &Rules{isolated: x.rules.isolated, sets: maps.Clone(x.rules.sets), refused: x.rules.refused}
 	if x.stale {
+		x.selections.rotate()
 		x.classify()
 		x.classifyTiers()
 	}
@@ -161,7 +162,7 @@ func (x *index) classify() {
 	for a := range x.local {
 		namespace, pod := x.owner(a)
 		for d := range directions {
-			policies, isolated := selectingPolicies(x.policies[namespace], pod, d)
+			policies, isolated := x.selectingPolicies(x.policies[namespace], pod, d)
 			if !isolated {
 				continue
 			}
@@ -179,25 +180,32 @@ func (x *index) classify() {
 
 	x.classes = slices.Collect(maps.Values(classes))
 	for _, c := range x.classes {
+		if len(c.drafts) == 0 { // its pod may be nil
+			continue
+		}
+
+		perName := c.pod.mostPortsPerName()
 		for _, d := range c.drafts {
-			d.ruleCount += d.countAllowRules(c.direction, c.pod)
+			d.ruleCount += d.countAllowRules(c.direction, perName)
 		}
 	}
 }
 
 // selectingPolicies returns the policies that have allow rules for a pod, sorted by name, and whether any policy
 // isolates it. A nil pod has unknown labels, so every policy isolates it and none allows it anything.
-func selectingPolicies(policies map[string]*Policy, pod *Pod, d direction) (found []*Policy, isolated bool) {
+func (x *index) selectingPolicies(policies map[string]*Policy, pod *Pod, d direction) (found []*Policy, isolated bool) {
 	for _, p := range policies {
-		switch {
-		case p.isolation(d) == nil:
-		case pod == nil || p.Pods.validate() != nil:
-			isolated = true
-		case p.Pods.Matches(pod.Labels):
-			isolated = true
-			if len(p.isolation(d).Allow) > 0 {
-				found = append(found, p)
-			}
+		if p.isolation(d) == nil {
+			continue
+		}
+		if pod == nil {
+			return nil, true
+		}
+
+		valid, matches := x.selections.apply(p.Pods, pod.Labels)
+		isolated = isolated || matches || !valid
+		if valid && matches && len(p.isolation(d).Allow) > 0 {
+			found = append(found, p)
 		}
 	}
 
@@ -216,7 +224,7 @@ func (c *class) key(namespace string) string {
 
 	// A named ingress port may have a different number in each pod.
 	if hasNamedPorts && c.direction == ingress {
-		key = fmt.Appendf(key, "%#v", c.pod.Ports)
+		key = c.pod.appendPorts(append(key, ' '))
 	}
 	return string(key)
 }
@@ -278,16 +286,4 @@ func sortAllowRules(allowRules []allowRule) []allowRule {
 			cmp.Compare(a.last, b.last))
 	})
 	return slices.Compact(allowRules)
-}
-
-// portNumbers returns the sorted numbers of a named port. Several containers of a pod may use the same name.
-func (p *Pod) portNumbers(named Port) (numbers []uint16) {
-	for _, port := range p.Ports {
-		if port.Name == named.Name && port.Protocol == named.Protocol && port.Number != 0 {
-			numbers = append(numbers, port.Number)
-		}
-	}
-
-	slices.Sort(numbers)
-	return slices.Compact(numbers)
 }

@@ -3,8 +3,8 @@ package policy
 import (
 	"cmp"
 	"fmt"
+	"iter"
 	"maps"
-	"net/netip"
 	"slices"
 
 	"github.com/cnikit/cnikit/internal/codes"
@@ -66,6 +66,12 @@ type refusal struct {
 	lacking         resource
 	ofNode          bool // it fits the namespace's limit, but not the node's
 	cluster         bool // a cluster policy, which fails closed instead
+}
+
+func (d *draft) refusal(lacking resource, ofNode bool) refusal {
+	return refusal{
+		namespace: d.policy.Namespace, name: d.policy.Name, lacking: lacking, ofNode: ofNode, cluster: d.cluster != nil,
+	}
 }
 
 func (r refusal) problem() error {
@@ -151,13 +157,19 @@ func (s search) terms() (terms int) {
 	return terms
 }
 
-// count returns the number of set members that a pod contributes, assuming that it owns the IPs that it lists.
-func (s search) count(pod *Pod) int {
-	members := make([]netip.AddrPort, 0, 4)
+// count returns an upper bound for the set members that a pod contributes. It does not list them, because a pod may
+// have thousands of ports with one name.
+func (s search) count(pod *Pod) (members int) {
 	for _, a := range pod.Addresses {
-		members = s.appendMembers(members, pod, a)
+		if s.has(pod, a) {
+			members++
+		}
 	}
-	return len(members)
+
+	if members > 0 && s.port.Name != "" {
+		members *= len(pod.portsLike(s.port))
+	}
+	return members
 }
 
 // measure advances m to the next depth.
@@ -238,17 +250,20 @@ func (x *index) recount(namespace string, change func()) {
 	}
 }
 
-// admit decides which policies keep their allow rules, and returns the others. The result depends only on the objects,
-// not on the order of their arrival.
+// admit decides which policies keep their allow rules, and returns the others, sorted. The result depends only on the
+// objects, not on the order of their arrival.
 func (x *index) admit() []refusal {
-	drafts := slices.Collect(maps.Values(x.drafts))
-	cluster := slices.Collect(maps.Values(x.clusterDrafts))
+	namespace, node := x.limits()
+	ofCluster := node // cluster policies have a separate budget, so NetworkPolicies cannot use it up
+	ofCluster[ruleCount] = maxTierRules
+
+	drafts, oversized := dropOversized(maps.Values(x.drafts), namespace)
+	cluster, oversizedOfCluster := dropOversized(maps.Values(x.clusterDrafts), ofCluster)
 
 	// Keep the measured costs of the peer sets that are still in use.
 	known := x.setCosts
 	x.setCosts = make(map[string]*setCost, len(known))
 	for _, d := range slices.Concat(drafts, cluster) {
-		d.admitted = false
 		for name, g := range d.sets {
 			if g.query == nil || x.setCosts[name] != nil {
 				continue
@@ -260,16 +275,32 @@ func (x *index) admit() []refusal {
 		}
 	}
 
-	namespace, node := x.limits()
-	ofCluster := node // cluster policies have a separate budget, so NetworkPolicies cannot use it up
-	ofCluster[ruleCount] = maxTierRules
-	return append(x.admitWithin(cluster, ofCluster, ofCluster), x.admitWithin(drafts, namespace, node)...)
+	refused := slices.Concat(oversized, oversizedOfCluster,
+		x.admitWithin(cluster, ofCluster, ofCluster), x.admitWithin(drafts, namespace, node))
+	slices.SortFunc(refused, func(a, b refusal) int {
+		return cmp.Or(cmp.Compare(a.namespace, b.namespace), cmp.Compare(a.name, b.name))
+	})
+	return refused
+}
+
+// dropOversized resets the admission of all drafts, and refuses those that have too many peer sets on their own. Even
+// an estimate would take too long for these: each named egress port has a set with all the peers of its rule.
+func dropOversized(all iter.Seq[*draft], limit cost) (kept []*draft, refused []refusal) {
+	for d := range all {
+		d.admitted = false
+		if len(d.sets) > limit[setCount] {
+			refused = append(refused, d.refusal(setCount, false))
+		} else {
+			kept = append(kept, d)
+		}
+	}
+	return kept, refused
 }
 
 // maxTierRules limits the number of tier rules in a node's chains.
 const maxTierRules = 50_000
 
-// admitWithin marks the drafts that fit the limits at every depth as admitted, and returns the others, sorted.
+// admitWithin marks the drafts that fit the limits at every depth as admitted, and returns the others.
 func (x *index) admitWithin(drafts []*draft, namespaceLimit, nodeLimit cost) (refused []refusal) {
 	for at := ofPolicy; at <= ofPods; at++ {
 		var more []refusal
@@ -280,10 +311,6 @@ func (x *index) admitWithin(drafts []*draft, namespaceLimit, nodeLimit cost) (re
 	for _, d := range drafts {
 		d.admitted = true
 	}
-
-	slices.SortFunc(refused, func(a, b refusal) int {
-		return cmp.Or(cmp.Compare(a.namespace, b.namespace), cmp.Compare(a.name, b.name))
-	})
 	return refused
 }
 
@@ -355,9 +382,7 @@ func (x *index) fitDrafts(drafts []*draft, at depth, namespaceLimit, nodeLimit c
 			total := x.costWith(used, d, at)
 			scarcest, part := total.largestShare(limit)
 			if part > 1 {
-				refused = append(refused, refusal{
-					namespace: d.policy.Namespace, name: d.policy.Name, lacking: scarcest, ofNode: ofNode, cluster: d.cluster != nil,
-				})
+				refused = append(refused, d.refusal(scarcest, ofNode))
 				continue
 			}
 

@@ -167,8 +167,16 @@ func (d *draft) addQuery(kind string, q query) string {
 }
 
 // String returns the text from which a peer set's name is derived. Equal queries have the same text.
-func (q query) String() string {
-	content := fmt.Appendf(nil, "%v %q %v %q %d", q.all, q.namespace, q.spans, q.port.Name, q.port.Protocol)
+func (q query) String() string { return q.head() + q.tail() }
+
+// head returns the start of the query's text, up to its port.
+func (q query) head() string {
+	return fmt.Sprintf("%v %q %v %q %d", q.all, q.namespace, q.spans, q.port.Name, q.port.Protocol)
+}
+
+// tail returns the rest of the query's text. It has the selectors, so it can be long.
+func (q query) tail() string {
+	var content []byte
 	for _, p := range q.peers {
 		content = fmt.Appendf(content, " pods %q", p.Pods)
 		if p.Namespaces != nil {
@@ -196,16 +204,11 @@ func (d *draft) allowRulesFor(at direction, pod *Pod) []allowRule {
 	return allowRules
 }
 
-// countAllowRules returns a cheap upper bound for the number of rules that allowRulesFor returns.
-func (d *draft) countAllowRules(at direction, pod *Pod) int {
-	if at == egress || len(d.named) == 0 {
+// countAllowRules returns a cheap upper bound for the number of rules that allowRulesFor returns, for a pod with at
+// most perName ports of each name.
+func (d *draft) countAllowRules(at direction, perName int) int {
+	if at == egress {
 		return len(d.allowRules[at])
 	}
-
-	portsByName, maxPerName := map[string]int{}, 1
-	for _, p := range pod.Ports {
-		portsByName[p.Name]++
-		maxPerName = max(maxPerName, portsByName[p.Name])
-	}
-	return len(d.allowRules[at]) + maxPerName*len(d.named)
+	return len(d.allowRules[at]) + perName*len(d.named)
 }

@@ -27,6 +27,7 @@ type index struct {
 	cidrIndex
 	clusterIndex
 	budget
+	selections    selections
 	classes       []*class            // of the local pods
 	invalid       map[[2]string]error // by namespace and name of the policy
 	problemsStale bool                // the invalid or refused policies may have changed
@@ -144,7 +145,7 @@ func normalize(addresses []netip.Addr) (valid []netip.Addr) {
 }
 
 func (x *index) setPod(p Pod) {
-	p.Addresses = normalize(p.Addresses)
+	p.Addresses, p.sortedPorts = normalize(p.Addresses), sortPorts(p.Ports)
 	old := x.pods[p.Namespace][p.Name]
 	if reflect.DeepEqual(old, &p) {
 		return

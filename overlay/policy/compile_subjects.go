@@ -136,12 +136,15 @@ const (
 	fullMatch
 )
 
-// match applies the selector to labels. If known is false, only the empty selector is certain to match.
-func (s Selector) match(l Labels, known bool) match {
+// match applies the selector to labels that may be unknown.
+func (s Selector) match(l Labels, known bool) match { return s.certainty(s.Matches(l), known) }
+
+// certainty qualifies a result of [Selector.Matches]. For unknown labels, only the empty selector is certain to match.
+func (s Selector) certainty(matches, known bool) match {
 	switch {
 	case len(s) > 0 && !known:
 		return maybeMatch
-	case s.Matches(l):
+	case matches:
 		return fullMatch
 	}
 	return noMatch
@@ -179,15 +182,31 @@ func (x *index) subjects(namespace string, pod *Pod, d direction) (found []subje
 	}
 
 	for _, p := range x.ordered {
-		m := maybeMatch
-		if p.validateSubject() == nil {
-			m = min(x.matchNamespace(p.Namespaces, namespace), p.Pods.matchPod(pod))
+		if len(p.rules(d)) == 0 {
+			continue
 		}
-		if m != noMatch && len(p.rules(d)) > 0 {
+		if m := x.matchSubject(p, namespace, pod); m != noMatch {
 			found = append(found, subject{policy: p, sure: m == fullMatch && p.Tier == p.tier()})
 		}
 	}
 	return found
+}
+
+// matchSubject compares a pod, which may be nil, with the subject of a cluster policy. An invalid subject may select
+// any pod.
+func (x *index) matchSubject(p *ClusterPolicy, namespace string, pod *Pod) match {
+	var podLabels Labels
+	if pod != nil {
+		podLabels = pod.Labels
+	}
+	namespaceLabels, known := x.namespaces[namespace]
+
+	validForNamespaces, matchesNamespace := x.selections.apply(p.Namespaces, namespaceLabels)
+	validForPods, matchesPod := x.selections.apply(p.Pods, podLabels)
+	if p.Unsupported != "" || !validForNamespaces || !validForPods {
+		return maybeMatch
+	}
+	return min(p.Namespaces.certainty(matchesNamespace, known), p.Pods.certainty(matchesPod, pod != nil))
 }
 
 // awaitedKind returns the kind of object that the source must still deliver before an attachment's cluster policies
@@ -217,25 +236,6 @@ const (
 	doubtful                 // pods that may match, because labels are unknown
 	unresolved               // doubtful, or sure but with a port in query.names that cannot be resolved
 )
-
-// manyNumbers limits a pod's ports with the same name: at this many, cluster policies treat their numbers as unknown.
-// Otherwise a pod's author could use up the budget of the cluster policies.
-const manyNumbers = 9
-
-// resolvesPort reports whether cluster policies can resolve a port name for this pod. p may be nil.
-func (p *Pod) resolvesPort(name string) bool {
-	if p == nil {
-		return false
-	}
-
-	count := 0
-	for _, port := range p.Ports {
-		if port.Name == name {
-			count++
-		}
-	}
-	return count < manyNumbers
-}
 
 // matchPeer compares a pod with the peers of a cluster policy.
 func (s search) matchPeer(pod *Pod) (m match) {

@@ -133,6 +133,7 @@ func (d *draft) addClusterRule(at direction, c sourceRule, r ClusterRule) {
 
 // addNamedRules compiles the named ports of an egress rule, and returns their names.
 func (d *draft) addNamedRules(c sourceRule, pods query, ports []Port) (names []string) {
+	selectors := pods.tail()
 	for _, p := range ports {
 		if p.Name == "" {
 			continue
@@ -140,8 +141,10 @@ func (d *draft) addNamedRules(c sourceRule, pods query, ports []Port) (names []s
 
 		names = append(names, p.Name)
 		for _, protocol := range protocolsOf(p.Protocol) {
-			pods.port = Port{Protocol: protocol, Name: p.Name}
-			matched := allowRule{set: d.addQuery("ports", pods), protocol: protocol}
+			named := pods
+			named.port = Port{Protocol: protocol, Name: p.Name}
+			set := d.addSet("ports", named.head()+selectors, &peerSet{query: &named})
+			matched := allowRule{set: set, protocol: protocol}
 			d.tierRules[egress] = append(d.tierRules[egress], tierRule{sourceRule: c, match: matched})
 		}
 	}

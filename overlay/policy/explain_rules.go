@@ -49,7 +49,7 @@ func (ev evaluation) isolating() (found []*Policy) {
 	namespace, pod := ev.owner(ev.pod.at)
 	for _, name := range slices.Sorted(maps.Keys(ev.policies[namespace])) {
 		p := ev.policies[namespace][name]
-		if _, isolated := selectingPolicies(map[string]*Policy{name: p}, pod, ev.direction); isolated {
+		if _, isolated := ev.selectingPolicies(map[string]*Policy{name: p}, pod, ev.direction); isolated {
 			found = append(found, p)
 		}
 	}

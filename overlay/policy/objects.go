@@ -7,7 +7,9 @@ import (
 	"maps"
 	"net/netip"
 	"slices"
+	"sort"
 	"strconv"
+	"strings"
 	"time"
 	"unique"
 )
@@ -29,6 +31,8 @@ type Pod struct {
 	// If several pods list the same IP, a pod that is not terminating wins, and then the one with the latest Since.
 	Terminating bool
 	Since       time.Time // when the pod got its addresses, or else its creation
+
+	sortedPorts []NamedPort // set only in an index; messages use the order of Ports
 }
 
 // A NamedPort is a container port that policies can refer to by name.
@@ -65,8 +69,12 @@ type PodCIDR struct {
 
 // Labels are the immutable labels of an object. Equal labels share their memory. The zero value is empty.
 type Labels struct {
-	packed unique.Handle[string] // alternating keys and values, each with a four-byte length prefix
+	// packed has a table of offsets, and then the alternating keys and values, sorted by key. Text i reaches from
+	// offset i to offset i+1. Kubernetes does not limit the number of labels, so Get needs a binary search.
+	packed unique.Handle[string]
 }
+
+const offsetSize = 4 // bytes
 
 // NewLabels returns the labels in a map.
 func NewLabels(labels map[string]string) Labels {
@@ -74,15 +82,17 @@ func NewLabels(labels map[string]string) Labels {
 		return Labels{}
 	}
 
-	var packed []byte
+	tableSize := offsetSize * (2*len(labels) + 1)
+	table := binary.BigEndian.AppendUint32(make([]byte, 0, tableSize), uint32(tableSize))
+	var texts []byte
 	for _, key := range slices.Sorted(maps.Keys(labels)) {
-		for _, s := range []string{key, labels[key]} {
-			packed = binary.BigEndian.AppendUint32(packed, uint32(len(s)))
-			packed = append(packed, s...)
+		for _, text := range []string{key, labels[key]} {
+			texts = append(texts, text...)
+			table = binary.BigEndian.AppendUint32(table, uint32(tableSize+len(texts)))
 		}
 	}
 
-	return Labels{unique.Make(string(packed))}
+	return Labels{unique.Make(string(table) + string(texts))}
 }
 
 // Get returns the value of a label, and whether the label exists.
@@ -91,19 +101,16 @@ func (l Labels) Get(key string) (string, bool) {
 		return "", false
 	}
 
-	rest := l.packed.Value()
-	next := func() (s string) {
-		end := 4 + binary.BigEndian.Uint32([]byte(rest[:4]))
-		s, rest = rest[4:end], rest[end:]
-		return s
-	}
+	packed := l.packed.Value()
+	offset := func(i int) int { return int(binary.BigEndian.Uint32([]byte(packed[i*offsetSize:][:offsetSize]))) }
+	text := func(i int) string { return packed[offset(i):offset(i+1)] }
 
-	for rest != "" {
-		if k, value := next(), next(); k == key {
-			return value, true
-		}
+	count := offset(0) / offsetSize / 2 // the first text follows the table
+	i, found := sort.Find(count, func(i int) int { return strings.Compare(key, text(2*i)) })
+	if !found {
+		return "", false
 	}
-	return "", false
+	return text(2*i + 1), true
 }
 
 // A Selector matches labels that meet all its requirements. An empty selector matches all labels.

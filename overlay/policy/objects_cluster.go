@@ -148,12 +148,13 @@ func (r ClusterRule) validate() error {
 		}
 	}
 
+	onlyPods := !slices.ContainsFunc(r.Peers, func(p ClusterPeer) bool { return p.Namespaces == nil })
 	ports := slices.Clone(r.Ports)
 	for i, p := range ports {
 		if p.Name == "" {
 			continue
 		}
-		if slices.ContainsFunc(r.Peers, func(p ClusterPeer) bool { return p.Namespaces == nil }) {
+		if !onlyPods {
 			return fmt.Errorf("ports[%d]: nodes and networks do not have a port named %q; use its number", i, p.Name)
 		}
 		ports[i].Protocol = cmp.Or(p.Protocol, TCP) // no protocol means all three, but Rule.validate requires one

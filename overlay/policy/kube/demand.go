@@ -21,7 +21,10 @@ const (
 
 	// The author of a policy must not be able to break a request, or to stall the source.
 	maxSelector    = 1024      // bytes
-	maxComparisons = 5_000_000 // namespace selectors times namespaces
+	maxScopes      = 20_000    // of one policy; twice the namespaces that Kubernetes supports
+	maxComparisons = 5_000_000 // the values in one namespace's namespace selectors, times the namespaces
+
+	maxTotalComparisons = 3 * maxComparisons // for the policies of all namespaces
 )
 
 // A scope says what one watch covers: the Nodes, or some of the Pods on other nodes. The zero value is all these Pods.
@@ -43,6 +46,15 @@ type demand struct {
 	usesCIDRs     bool   // the Pod CIDRs take the place of a watch
 	deniesUnknown bool   // a rule fails closed for each unknown pod, and not only for those in scopes
 	whyAll        string // why all Pods are needed, if they are
+}
+
+// add extends the demand by another one.
+func (d *demand) add(other demand) {
+	maps.Copy(d.scopes, other.scopes)
+	d.selectsPod = d.selectsPod || other.selectsPod
+	d.usesCIDRs = d.usesCIDRs || other.usesCIDRs
+	d.deniesUnknown = d.deniesUnknown || other.deniesUnknown
+	d.whyAll = max(d.whyAll, other.whyAll)
 }
 
 // fewestScopes returns scopes that cover the demand, and their weighted number of filtered watches.
@@ -93,6 +105,20 @@ type survey struct {
 	*join
 	found   demand
 	current string // names the policy that is being added
+	author  string // its namespace, which pays for the comparisons
+}
+
+// surveyResults caches what surveys have found, so that a large policy is not read again for each pod and each event.
+// It is valid until a policy, a namespace or the coverage changes.
+type surveyResults struct {
+	demands     map[key]demand      // of a policy that selects a pod; a cluster policy has no namespace
+	namespaces  map[string][]string // by the text of their selector
+	comparisons map[string]int      // spent on finding these namespaces, by author
+	total       int                 // their sum
+}
+
+func newSurveyResults() surveyResults {
+	return surveyResults{demands: map[key]demand{}, namespaces: map[string][]string{}, comparisons: map[string]int{}}
 }
 
 // demandOfNode returns the demand of all local pods, and what must be known before a policy selects one.
@@ -112,7 +138,7 @@ func (j *join) demandOfNode() demand {
 
 	// An informer already has all Pods, so using them costs no request.
 	if j.run.opts.Informers.Pods != nil && (len(j.needs) > 0 || j.cluster.needs.pods) {
-		maps.DeleteFunc(s.found.scopes, func(part scope, _ bool) bool { return !part.nodes })
+		s.dropPodScopes()
 		s.found.scopes[scope{}] = true
 		s.found.usesCIDRs, s.found.whyAll = false, ""
 	}
@@ -122,7 +148,7 @@ func (j *join) demandOfNode() demand {
 
 // demandOf returns the demand of some local pods. It may overestimate, for example for invalid rules.
 func (j *join) demandOf(pods ...*entry) demand {
-	s := &survey{join: j, found: demand{scopes: map[scope]bool{}}}
+	found := demand{scopes: map[scope]bool{}}
 	byNamespace := map[string][]*entry{}
 	for _, e := range pods {
 		byNamespace[e.Namespace] = append(byNamespace[e.Namespace], e)
@@ -131,15 +157,57 @@ func (j *join) demandOf(pods ...*entry) demand {
 	for namespace, pods := range byNamespace {
 		for _, p := range j.policies[namespace] {
 			if slices.ContainsFunc(pods, func(e *entry) bool { return p.Pods.Matches(e.Labels) }) {
-				s.addPolicy(p)
+				found.add(j.demandOfPolicy(policyKey(p), func(s *survey) { s.addPolicy(p) }))
 			}
 		}
 	}
 	for _, p := range j.cluster.policies {
-		s.addClusterPolicy(p, pods)
+		if j.mayApply(p, pods) {
+			found.add(j.demandOfPolicy(clusterPolicyKey(p), func(s *survey) { s.addClusterPolicy(p) }))
+		}
 	}
 
+	return found
+}
+
+// demandOfPolicy returns the demand of a policy that selects a local pod. It calls add unless the result is cached.
+func (j *join) demandOfPolicy(k key, add func(*survey)) demand {
+	if d, known := j.surveyed.demands[k]; known {
+		return d
+	}
+
+	s := &survey{join: j, author: k.namespace, found: demand{scopes: map[scope]bool{}, selectsPod: true}}
+	add(s)
+	if s.hasTooManyScopes() {
+		s.dropPodScopes()
+		s.addAll("has too many different peers")
+	}
+
+	j.surveyed.demands[k] = s.found
 	return s.found
+}
+
+func (s *survey) hasTooManyScopes() bool { return len(s.found.scopes) > maxScopes }
+
+// mayApply reports whether a cluster policy may select one of the pods.
+func (j *join) mayApply(p policy.ClusterPolicy, pods []*entry) bool {
+	faulty := p.Validate() != nil
+	return slices.ContainsFunc(pods, func(e *entry) bool {
+		if faulty {
+			return true // an invalid policy may apply to all pods
+		}
+		namespace, known := j.namespaces[e.Namespace]
+		return p.Pods.Matches(e.Labels) && (!known || p.MaySelect(namespace))
+	})
+}
+
+// dropPodScopes keeps only the watch of Nodes, if any.
+func (s *survey) dropPodScopes() {
+	needsNodes := s.found.scopes[scope{nodes: true}]
+	s.found.scopes = map[scope]bool{}
+	if needsNodes {
+		s.addNodes()
+	}
 }
 
 func (s *survey) addAll(why string) {
@@ -157,7 +225,6 @@ func (s *survey) addNodes() {
 }
 
 func (s *survey) addPolicy(p policy.Policy) {
-	s.found.selectsPod = true
 	s.current = "NetworkPolicy " + p.Namespace + "/" + p.Name
 	for _, peer := range podPeers(p) {
 		if peer.Namespaces == nil { // one watch serves all policies of the namespace
@@ -168,21 +235,8 @@ func (s *survey) addPolicy(p policy.Policy) {
 	}
 }
 
-// addClusterPolicy adds the watches that a cluster policy's peers need, given the local pods.
-func (s *survey) addClusterPolicy(p policy.ClusterPolicy, pods []*entry) {
-	faulty := p.Validate() != nil
-	applies := slices.ContainsFunc(pods, func(e *entry) bool {
-		if faulty {
-			return true // an invalid policy may apply to all pods
-		}
-		namespace, known := s.namespaces[e.Namespace]
-		return p.Pods.Matches(e.Labels) && (!known || p.MaySelect(namespace))
-	})
-	if !applies {
-		return
-	}
-
-	s.found.selectsPod = true
+// addClusterPolicy adds the watches that a cluster policy's peers need.
+func (s *survey) addClusterPolicy(p policy.ClusterPolicy) {
 	s.current = "ClusterNetworkPolicy " + p.Name
 	for i, r := range slices.Concat(p.Ingress, p.Egress) {
 		named := i >= len(p.Ingress) && hasNamedPort(r.Ports) // a named egress port
@@ -223,6 +277,9 @@ func (s *survey) addPeer(namespaces, pods policy.Selector, named bool) {
 		s.addEveryPod(named)
 		return
 	}
+	if s.hasTooManyScopes() {
+		return // all Pods will replace them
+	}
 
 	filter := filterOf(pods)
 	names, few := s.selectNamespaces(namespaces)
@@ -240,40 +297,65 @@ func (s *survey) addPeer(namespaces, pods policy.Selector, named bool) {
 
 // selectNamespaces returns the namespaces that match a selector. few is false if they are too many to watch one by one,
 // or too costly to find.
-func (j *join) selectNamespaces(selector policy.Selector) (names []string, few bool) {
+func (s *survey) selectNamespaces(selector policy.Selector) (names []string, few bool) {
 	text := fmt.Sprintf("%q", selector)
-	names, known := j.selected[text]
-	tooCostly := !known && len(j.selected)*len(j.namespaces) > maxComparisons
-	if len(selector) == 0 || tooCostly {
+	names, known := s.surveyed.namespaces[text]
+	if known {
+		return names, len(names) <= maxWatches
+	}
+	if len(selector) == 0 || !s.surveyed.spend(s.author, sizeOf(selector)*len(s.namespaces)) {
 		return nil, false
 	}
 
-	if !known {
-		for name, n := range j.namespaces {
-			if len(names) <= maxWatches && selector.Matches(n.Labels) {
-				names = append(names, name)
-			}
+	for name, n := range s.namespaces {
+		if len(names) <= maxWatches && selector.Matches(n.Labels) {
+			names = append(names, name)
 		}
-		j.selected[text] = names
 	}
+	s.surveyed.namespaces[text] = names
 	return names, len(names) <= maxWatches
+}
+
+// spend counts comparisons for the policies of a namespace, unless they would exceed a limit. A tenant that used up the
+// total would make the policies of others wait for the list of all Pods.
+func (r *surveyResults) spend(author string, comparisons int) bool {
+	if r.comparisons[author]+comparisons > maxComparisons || r.total+comparisons > maxTotalComparisons {
+		return false
+	}
+
+	r.comparisons[author] += comparisons
+	r.total += comparisons
+	return true
+}
+
+// sizeOf returns the number of a selector's values. A requirement without any counts as one.
+func sizeOf(selector policy.Selector) (size int) {
+	for _, r := range selector {
+		size += max(1, len(r.Values))
+	}
+	return size
 }
 
 // filterOf returns a watch's label selector, which matches at least the pods that selector does. It omits requirements
 // that the API server would reject, and is empty if it is too long or would match most pods anyway.
 func filterOf(selector policy.Selector) string {
+	if sizeOf(selector) > maxSelector { // each value takes at least a byte
+		return ""
+	}
+
 	operators := map[policy.Operator]selection.Operator{
 		policy.In: selection.In, policy.NotIn: selection.NotIn,
 		policy.Exists: selection.Exists, policy.DoesNotExist: selection.DoesNotExist,
 	}
-	filter := labels.NewSelector()
+	var requirements []labels.Requirement
 	for _, r := range selector {
 		requirement, err := labels.NewRequirement(r.Key, operators[r.Operator], r.Values)
 		if err == nil {
-			filter = filter.Add(*requirement)
+			requirements = append(requirements, *requirement)
 		}
 	}
 
+	filter := labels.NewSelector().Add(requirements...) // in one call, because each one sorts them
 	text := filter.String()
 	if filter.Matches(labels.Set{}) || len(text) > maxSelector {
 		return ""

@@ -36,8 +36,8 @@ type join struct {
 	needs       needs // nil until the policies are listed
 	cluster     clusterState
 	namespaces  map[string]policy.Namespace // nil until they are listed
-	selected    map[string][]string         // a cache of selectNamespaces
-	cidrs       []netip.Prefix              // of this node
+	surveyed    surveyResults
+	cidrs       []netip.Prefix // of this node
 	coverage    coverage
 	demand      demand // of all local pods
 	missing     bool   // a list that the demand needs is not complete
@@ -56,7 +56,7 @@ func newJoin(r *run, sink policy.Sink) *join {
 	j := &join{
 		run: r, sink: sink, began: time.Now(), changed: make(chan struct{}, 1),
 		unverified: map[key]bool{}, cluster: clusterState{assumed: kinds{pods: true, nodes: true}},
-		selected: map[string][]string{}, watches: map[scope]*watch{},
+		surveyed: newSurveyResults(), watches: map[scope]*watch{},
 	}
 
 	j.own = localPods{join: j, subjects: map[key]*subject{}, changed: map[key]bool{}}
@@ -213,7 +213,9 @@ func (j *join) change(do func()) {
 func (j *join) review() {
 	listed := j.own.pods != nil && j.namespaces != nil && j.needs != nil &&
 		(j.cluster.policies != nil || j.sink.ClusterPolicies == nil)
-	j.coverage = j.findCoverage()
+	if now := j.findCoverage(); now != j.coverage {
+		j.coverage, j.surveyed = now, newSurveyResults()
+	}
 	if listed {
 		j.demand = j.demandOfNode()
 		j.missing = j.lacks(j.demand)
@@ -285,7 +287,7 @@ func (j *join) deliverPolicies(q *queue[policy.Policy]) {
 func (j *join) changePolicies(do func()) {
 	j.change(func() {
 		do()
-		clear(j.selected)
+		j.surveyed = newSurveyResults()
 		j.demandStale = true
 
 		if p := j.run.opts.Publisher; p != nil {

@@ -10,7 +10,7 @@ import (
 func (j *join) deliverNamespaces(q *queue[policy.Namespace]) {
 	j.change(func() {
 		q.deliver(namespaceSink{j})
-		clear(j.selected)
+		j.surveyed = newSurveyResults()
 		j.demandStale = true
 	})
 }
