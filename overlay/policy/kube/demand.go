@@ -372,15 +372,12 @@ const (
 	uncovered
 )
 
-// findCoverage refreshes j.cidrs, and checks whether they contain the IPs of all local pods.
+// findCoverage checks whether j.cidrs contain the IPs of all local pods.
 func (j *join) findCoverage() coverage {
 	if j.sink.PodCIDRs == nil || j.run.opts.PodCIDRs == nil {
 		return uncovered
 	}
 
-	if cidrs := j.run.opts.PodCIDRs(j.run.opts.Node); len(cidrs) > 0 { // keep the last ones: pods outlive a deleted Node
-		j.cidrs = cidrs
-	}
 	switch {
 	case j.cidrs == nil && time.Since(j.began) < kubewatch.Late:
 		return undecided
@@ -389,7 +386,7 @@ func (j *join) findCoverage() coverage {
 	}
 
 	for _, e := range j.own.pods {
-		if !within(j.cidrs, e.Addresses) {
+		if !within(j.cidrs, j.localAddresses(e)) {
 			return uncovered
 		}
 	}
@@ -399,11 +396,15 @@ func (j *join) findCoverage() coverage {
 // within reports whether every address is in one of the prefixes.
 func within(prefixes []netip.Prefix, addresses []netip.Addr) bool {
 	for _, a := range addresses {
-		if !slices.ContainsFunc(prefixes, func(p netip.Prefix) bool { return p.Contains(a) }) {
+		if !contains(prefixes, a) {
 			return false
 		}
 	}
 	return true
+}
+
+func contains(prefixes []netip.Prefix, a netip.Addr) bool {
+	return slices.ContainsFunc(prefixes, func(p netip.Prefix) bool { return p.Contains(a) })
 }
 
 func hasNamedPort(ports []policy.Port) bool {

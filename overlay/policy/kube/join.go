@@ -164,12 +164,7 @@ func (j *join) resolvePod(k key) (_ policy.Pod, exists bool) {
 	pod := e.Pod
 	if local {
 		pod.Labels, pod.SkipUnknownPeers = s.labels, s.skipUnknown
-	}
-
-	// This pod never gets another sandbox. After a rejoin, the next owner of its IPs may be on another node, and in no
-	// watch.
-	if local && e.Terminating && e.sandboxEnded {
-		pod.Addresses = nil
+		pod.Addresses = j.localAddresses(e)
 	}
 
 	if e.published == nil || j.run.opts.PodCIDRs == nil {
@@ -181,6 +176,39 @@ func (j *join) resolvePod(k key) (_ policy.Pod, exists bool) {
 	}
 	pod.Addresses, pod.Since = e.published.addresses, e.published.since
 	return pod, true
+}
+
+// localAddresses returns the IPs in a local pod's status, without those that it has lost for good. After a rejoin,
+// their next owner may be on another node, and in no watch, so it would get this pod's isolation and access here.
+//
+// A pod with a sandbox keeps all its IPs, because it must stay isolated wherever they are from.
+func (j *join) localAddresses(e *entry) []netip.Addr {
+	switch {
+	case !e.sandboxEnded:
+		return e.Addresses
+	case e.Terminating: // it never gets another sandbox
+		return nil
+	case j.cidrs == nil:
+		return e.Addresses
+	}
+	return slices.DeleteFunc(slices.Clone(e.Addresses), func(a netip.Addr) bool { return !contains(j.cidrs, a) })
+}
+
+// refreshCIDRs updates j.cidrs. If they have changed, the next review delivers the local pods again.
+func (j *join) refreshCIDRs() {
+	if j.run.opts.PodCIDRs == nil {
+		return
+	}
+
+	cidrs := j.run.opts.PodCIDRs(j.run.opts.Node)
+	if len(cidrs) == 0 || slices.Equal(cidrs, j.cidrs) { // keep the last ones: pods outlive a deleted Node
+		return
+	}
+
+	j.cidrs, j.demandStale = cidrs, true
+	for k := range j.own.pods {
+		j.own.changed[k] = true
+	}
 }
 
 // recheckUnverified checks published addresses again, because a Node can arrive after its Pods.
@@ -203,6 +231,7 @@ func (j *join) change(do func()) {
 	do()
 
 	if j.demandStale {
+		j.refreshCIDRs()
 		j.demandStale = false
 		j.review()
 	}

@@ -116,6 +116,7 @@ func (j *join) keepWatches(ctx context.Context) {
 	for ctx.Err() == nil {
 		pause := wait.UntilTick(reviewPause)
 		j.change(func() {
+			j.refreshCIDRs()
 			j.recheckUnverified()
 			if time.Since(swept) >= reviewPause { // not on every round, because each moving pod wakes this loop
 				j.peers.forgetDepartures(linger)

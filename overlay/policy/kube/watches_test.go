@@ -4,8 +4,10 @@ import (
 	"errors"
 	"fmt"
 	"net/http"
+	"net/netip"
 	"slices"
 	"strings"
+	"sync/atomic"
 	"testing"
 	"time"
 
@@ -267,6 +269,40 @@ func TestALocalPodThatNeverRunsAgainHasNoAddress(t *testing.T) {
 		)
 		c.publish()
 		c.has("over@a", "restarting@a 10.0.0.3", "stopping@a 10.0.0.4")
+	})
+}
+
+// The node has joined again with another Pod CIDR, which the agent may learn before or after its Pods.
+func TestAWaitingPodLosesTheAddressesOfAFormerPodCIDR(t *testing.T) {
+	for name, before := range map[string][]netip.Prefix{
+		"known": podCIDRs("a"), "late": nil, "changed": {netip.MustParsePrefix("10.0.9.0/24")},
+	} {
+		t.Run(name, func(t *testing.T) {
+			inCluster(t, func(c *cluster) {
+				var cidrs atomic.Pointer[[]netip.Prefix]
+				cidrs.Store(&before)
+				c.api.Put(
+					withoutSandbox(apiPod("both", "a", "10.0.9.2", "fd09::2")),
+					withoutSandbox(apiPod("one", "a", "10.0.9.3", "fd00::3")),
+					apiPod("running", "a", "10.0.9.4"),
+				)
+				c.start(Options{PodCIDRs: func(string) []netip.Prefix { return *cidrs.Load() }})
+
+				now := podCIDRs("a")
+				cidrs.Store(&now)
+				c.pass(2 * reviewPause)
+				c.has("both@a", "one@a fd00::3", "running@a 10.0.9.4")
+			})
+		})
+	}
+}
+
+func TestAFormerAddressNeedsNoWatchOfAllPods(t *testing.T) {
+	inCluster(t, func(c *cluster) {
+		c.api.Put(withoutSandbox(labeled("shop/db", "a", "10.0.9.2")), apiPolicy("shop", from(everyPod)))
+		v := c.startView(Options{PodCIDRs: cidrOf})
+		require.Equal(c, "shop/db", v.pods.String())
+		require.Empty(c, c.scopes())
 	})
 }
 
