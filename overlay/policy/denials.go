@@ -24,13 +24,27 @@ func (w packetPath) denialRules(c Config, passing func(family) string) []nft.Rul
 			nft.In(f.hairpins(), f.source, f.dest)))
 	}
 
-	for _, f := range families() {
-		if pod, _ := w.ends(f); c.Audit != nil {
-			rules = append(rules, rule("audit mode", nft.Goto("pass_"+w.String()), f.only, nft.In(passing(f), pod)))
-		}
+	if c.Audit != nil {
+		rules = append(rules, w.auditRules(c, passing)...)
 	}
 
 	return append(rules, rule("count and log", nft.Jump(outcome{packetPath: w}.String())))
+}
+
+// auditRules returns the rules that let the packets of the audited pods pass.
+func (w packetPath) auditRules(c Config, passing func(family) string) (rules []nft.Rule) {
+	pass := nft.Goto("pass_" + w.String())
+	for _, f := range families() {
+		pod, _ := w.ends(f)
+		rules = append(rules, rule("audit mode", pass, f.only, nft.In(passing(f), pod)))
+
+		// The chains of the pods are shared with the paths after SNAT, and so are those in which they deny a packet.
+		if c.OwnNode && w.direction == egress && !w.afterSNAT {
+			translated := nft.Has(nft.Status, statusSNAT)
+			rules = append(rules, rule("audit mode", pass, f.only, translated, nft.In(passing(f), f.client)))
+		}
+	}
+	return rules
 }
 
 // An outcome is what happens to a denied packet. It also names the chain that counts and logs the packet.

@@ -369,6 +369,57 @@ func TestOwnNodeSeesThroughSNAT(t *testing.T) {
 	r.reach(false, addressesOf(db), gatewaysOf(db), closedPort)
 }
 
+// translatedFlows opens flows from the database to its node, which sees them come from another address.
+func (r *testNode) translatedFlows() (flows []*udpFlow) {
+	seenAs := addressesOf(outside)
+	r.run("nft", fmt.Sprintf(`table inet host { chain input { type nat hook input priority 100
+		udp dport 300 snat ip to %v; udp dport 300 snat ip6 to %v
+	}; }`, seenAs[0], seenAs[1]))
+
+	for i, pod := range addressesOf(db) {
+		r.port++
+		node := gatewaysOf(db)[i]
+		flow := &udpFlow{
+			name:  pod.String(),
+			fds:   [2]int{r.socket(r.at[pod], UDP, pod, r.port), r.socket(r.node, UDP, node, 300)},
+			peers: [2]unix.Sockaddr{sockaddr(node, 300), sockaddr(seenAs[i], r.port)},
+		}
+		for _, fd := range flow.fds {
+			r.must(unix.SetNonblock(fd, true))
+			r.Cleanup(func() { _ = unix.Close(fd) })
+		}
+		flows = append(flows, flow)
+	}
+
+	r.requireFlows(flows, true)
+	return flows
+}
+
+func TestTheNodesRepliesFollowTheRulesDespiteSNAT(t *testing.T) {
+	r, c := newTestNode(t, ownNode).wire(), shop()
+	r.enforce(Cluster{})
+	flows := r.translatedFlows()
+
+	r.enforce(c)
+	r.requireFlows(flows, false)
+
+	c.Policies[0].Egress.Allow = []Rule{{Ports: []Port{{Protocol: UDP, Number: 300}}}}
+	r.enforce(c)
+	r.requireFlows(flows, true)
+}
+
+func TestAuditModeSeesThroughSNAT(t *testing.T) {
+	r := newTestNode(t, ownNode, withTiers, func(c *Config) { c.Audit = &Audit{All: true} }).wire()
+	c := guarded()
+	r.enforce(c)
+	flows := r.translatedFlows()
+
+	c.ClusterPolicies[0].Egress = []ClusterRule{{Action: Deny, Peers: networks("0.0.0.0/0", "::/0")}}
+	r.enforce(c)
+	require.Contains(t, r.hooked(), "from_node")
+	r.requireFlows(flows, true)
+}
+
 func TestOwnNodeBehindAService(t *testing.T) {
 	r, c := newTestNode(t, ownNode).wire(TCP, UDP), shop()
 	r.run("nft", `table inet proxy { chain pre { type nat hook prerouting priority -100

@@ -58,7 +58,7 @@ func families() []family {
 type packetPath struct {
 	direction
 	replies   bool // from the server to the client
-	afterSNAT bool // only conntrack still has the client's IP; for egress requests
+	afterSNAT bool // only conntrack still has the client's IP; for egress to the node
 }
 
 func packetPaths() []packetPath {
@@ -79,6 +79,9 @@ func (w packetPath) String() string { return w.name(w.direction.String()) }
 
 // ends returns the header fields that hold the IPs of the local pod and of its peer.
 func (w packetPath) ends(f family) (pod, peer nft.Field) {
+	if w.afterSNAT && w.replies {
+		return f.client, f.source
+	}
 	if w.afterSNAT {
 		return f.client, f.dest
 	}
@@ -187,6 +190,9 @@ func (l layout) next(r *Rules, c Config) layout {
 			return nft.Chain{Rules: packetPath{direction: egress, afterSNAT: true}.inputRules(c)}
 		})
 		add("from_node", outputChain)
+		add(fromNodeAfterSNAT, func() nft.Chain {
+			return nft.Chain{Rules: packetPath{direction: egress, replies: true, afterSNAT: true}.verdicts(c)}
+		})
 	}
 
 	for _, f := range families() {
@@ -338,7 +344,11 @@ func anonymousChain(c Config) nft.Chain {
 		packetPath{direction: ingress}.verdicts(c))}
 }
 
-const toNodeAfterSNAT = "to_node_after_snat"
+// These chains judge the connections to the node whose source the host translates in its input hook.
+const (
+	toNodeAfterSNAT   = "to_node_after_snat"
+	fromNodeAfterSNAT = "from_node_after_snat"
+)
 
 // inputChain applies egress policies to packets addressed to the node itself. A host's SNAT rule must not hide a pod.
 func inputChain(c Config) nft.Chain {
@@ -368,10 +378,13 @@ func (w packetPath) inputRules(c Config) []nft.Rule {
 		w.verdicts(c))
 }
 
-// outputChain drops the node's replies on connections that are no longer allowed.
+// outputChain drops the node's replies on connections that are no longer allowed. It runs before NAT has restored the
+// pod's IP in a reply.
 func outputChain() nft.Chain {
-	replies := rule("replies", nft.Goto(packetPath{direction: egress, replies: true}.String()), isReply())
-	return nft.Chain{Hook: nft.Filter(nft.Output, beforeIPVS), Rules: []nft.Rule{replies}}
+	return nft.Chain{Hook: nft.Filter(nft.Output, beforeIPVS), Rules: []nft.Rule{
+		rule("translated sources", nft.Goto(fromNodeAfterSNAT), isReply(), nft.Has(nft.Status, statusSNAT)),
+		rule("replies", nft.Goto(packetPath{direction: egress, replies: true}.String()), isReply()),
+	}}
 }
 
 // addPods adds the verdict maps and sets that hold the isolated pod IPs of one family.
