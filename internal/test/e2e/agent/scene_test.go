@@ -41,6 +41,7 @@ func TestAPIServer(t *testing.T) {
 	s.run("policies/the right to publish", (*scene).testRightToPublish)
 	s.run("policies/published addresses", (*scene).testPublishedAddresses)
 	s.run("policies/cost", (*scene).testCostOfPolicies)
+	s.run("policies/a role without cluster policies", (*scene).testRoleWithoutClusterPolicies)
 	s.run("informers", (*scene).testInformers)
 	s.run("outage/restart and reboot", (*scene).testStartDuringOutage)
 	s.run("outage/long disconnect", (*scene).testLongDisconnect)
