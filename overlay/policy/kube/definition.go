@@ -256,8 +256,8 @@ func (f *clusterFeed) watchVersion(ctx context.Context, version string, final fu
 	}, f.reportPolicies)
 }
 
-// discover asks discovery whether the CRD exists, until ctx ends. While it does not, the missing permission is harmless,
-// and the list of policies is empty.
+// discover asks discovery whether the CRD exists, until ctx ends. While it does not, the missing permission is
+// harmless, and the list of policies is empty.
 func (f *clusterFeed) discover(ctx context.Context) error {
 	watcher, err := newWatcher(f.run.Source, f.policyResource(clusterVersions()[0]), clusterPolicyOf)
 	if err != nil {
