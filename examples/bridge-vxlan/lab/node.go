@@ -146,6 +146,7 @@ func startAgents(ctx context.Context, nodes ...*node) error {
 	for _, n := range nodes {
 		args := []string{
 			"run", "-node", n.Name, "-topology", n.opts.topologyFile(), "-result-cache", n.path("cache"),
+			"-plugin=bridge", // even without br_netfilter, because the lab has no Services
 			"-backend", n.opts.backend, "-wireguard-pod-ranges", "10.244.0.0/16,fd00:10:244::/48",
 			"-resync", "-1s", // only events start a repair
 		}
