@@ -124,3 +124,21 @@ func TestThePluginOfANodeWithATopologyFileAndWithoutBridgeNetfilter(t *testing.T
 		})
 	}
 }
+
+// The runtime's plugins are out of the agent's sight, and are presumably those that came with it.
+func TestAnAgentThatInstallsNoPluginsGoesByThoseBesideIt(t *testing.T) {
+	t.Parallel()
+	cnitest.NeedRoot(t)
+	h, image := newHost(t, nodeA()), imageDir(t)
+	require.NoError(t, os.Remove(filepath.Join(image, "cnikit-ptp")))
+
+	h.startInMounts(t, `mount -t tmpfs none /proc/sys/net/bridge
+		[ ! -d /opt/cni ] || mount -t tmpfs none /opt/cni
+		agent=`+image+`/cnikit-agent
+		touch "$agent"
+		mount --bind "$1" "$agent"
+		shift
+		set -- "$agent" "$@"`)
+	h.awaitStatus(t, isReady)
+	require.Contains(t, readText(t, h.conflist()), "cnikit-bridge")
+}

@@ -270,8 +270,13 @@ func OtherPlugin(plugin string) string {
 // Lacks reports whether a conflist can name the other of "bridge" and "ptp", but not this one. It needs no Load.
 func (s Settings) Lacks(plugin string) bool {
 	this, other := s.typeOf("cnikit-"+plugin), s.typeOf("cnikit-"+OtherPlugin(plugin))
+	if self, err := os.Executable(); s.From == "" && err == nil {
+		s.From = filepath.Dir(self)
+	}
+
+	shipsOnlyOther := !host.IsExecutable(s.source(this)) && host.IsExecutable(s.source(other))
 	if s.BinDir != "" {
-		return !host.IsExecutable(s.source(this)) && host.IsExecutable(s.source(other))
+		return shipsOnlyOther
 	}
 
 	switch dirs := s.pluginDirs(); {
@@ -282,7 +287,7 @@ func (s Settings) Lacks(plugin string) bool {
 	case host.HasPlugin("/", dirs, other):
 		return true
 	}
-	return s.Builtin[this] == nil && s.Builtin[other] != nil // the agent doesn't see the runtime's plugins
+	return shipsOnlyOther // the agent doesn't see the runtime's plugins
 }
 
 // HasOwn reports whether the program has a "bridge" or "ptp" plugin under its own name. It needs no Load.
