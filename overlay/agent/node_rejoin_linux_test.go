@@ -64,14 +64,13 @@ func TestNoPodStartsFromTheConflistOfTheFormerNode(t *testing.T) {
 	late := h.newPod(t, "late")
 	err := h.callPlugins(t, func(r chain.Runner, former *chain.List) error {
 		h.startOn(t, api)
-		awaitFileText(t, h.statusFile(), "10.244.7.0/24", 1)
+		awaitFileText(t, h.statusFile(), "10.244.7.0/24", 2) // in "podCIDRs" and "subnets"
 		h.awaitStatus(t, isSettled)
 
 		_, err := r.Add(t.Context(), former, late.attachment())
 		return err
 	})
 	require.ErrorContains(t, err, "10.244.7.0/24")
-	require.Contains(t, readText(t, h.statusFile()), `"subnets"`)
 	require.Equal(t, cni.CodeTryAgain, cni.AsError(err).Code)
 
 	require.NoError(t, late.add(t))
