@@ -23,20 +23,28 @@ func (r configuredRange) gatewayAddr() netip.Addr {
 	return r.subnet().Addr().Next()
 }
 
-// rangeSetsOf returns the range sets under the key "ipam". It returns none for keys of another form.
-func rangeSetsOf(config []byte) [][]configuredRange {
-	var c struct {
-		IPAM struct {
-			configuredRange
-			Ranges [][]configuredRange
-		}
+// configuredRanges has the ranges of a configuration.
+type configuredRanges struct {
+	IPAM struct {
+		Subnet, Gateway string
+		Ranges          [][]configuredRange
 	}
-	_ = json.Unmarshal(config, &c)
+	RuntimeConfig struct{ IPRanges [][]configuredRange }
+}
 
-	if c.IPAM.Subnet == "" {
-		return c.IPAM.Ranges
+// rangesOf ignores keys of another form.
+func rangesOf(config []byte) (c configuredRanges) {
+	_ = json.Unmarshal(config, &c)
+	return c
+}
+
+// rangeSetsOf returns the range sets under the key "ipam".
+func rangeSetsOf(config []byte) [][]configuredRange {
+	ipam := rangesOf(config).IPAM
+	if ipam.Subnet == "" {
+		return ipam.Ranges
 	}
-	return append(c.IPAM.Ranges, []configuredRange{c.IPAM.configuredRange})
+	return append(ipam.Ranges, []configuredRange{{Subnet: ipam.Subnet, Gateway: ipam.Gateway}})
 }
 
 // subnetsOf returns the valid subnets of rangeSetsOf.

@@ -1,7 +1,6 @@
 package pair
 
 import (
-	"encoding/json"
 	"net/netip"
 	"slices"
 
@@ -26,12 +25,7 @@ func (r configuredRange) gateway() netip.Prefix {
 
 // siblingsOf returns the siblings of addresses in a configuration. It returns none for keys of another form.
 func siblingsOf(config []byte, ips []cni.IP) (siblings []Sibling) {
-	var c struct {
-		IPAM          struct{ Ranges [][]configuredRange }
-		RuntimeConfig struct{ IPRanges [][]configuredRange }
-	}
-	_ = json.Unmarshal(config, &c)
-
+	c := rangesOf(config)
 	for _, set := range append(c.RuntimeConfig.IPRanges, c.IPAM.Ranges...) {
 		for _, ip := range ips {
 			has := func(r configuredRange) bool { return r.gateway().Masked() == ip.Address.Masked() }
