@@ -109,7 +109,7 @@ func TestAVirtualServiceDoesNotLeadIntoTheTunnel(t *testing.T) {
 		for _, n := range []*node{s.a, s.b} {
 			n.ns.IP("address add " + service + " dev lo nodad")
 			n.ns.Sysctl("net/ipv4/vs/conntrack", "1")
-			n.addHostNAT(100, "ct original proto-dst 30000-32767 masquerade")
+			n.addHostNAT(100, "meta l4proto udp ct original proto-dst 30000-32767 masquerade")
 		}
 
 		s.a.addVirtualService(service, 53, addrs[0])
