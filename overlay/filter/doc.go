@@ -20,8 +20,12 @@
 //     get the tunnel's address, so that their replies return through it. Otherwise only those from the node's address
 //     do, on a node whose uplink has a strict rp_filter, which would drop the replies.
 //   - The node accepts tunnel packets only from the other nodes of the topology: from their public addresses, and
-//     within its own site also from their private ones.
-//   - Pods cannot send tunnel packets, with any source address, except to other pods.
+//     within its own site also from their private ones. It accepts them only at the addresses that they send to.
+//   - Pods cannot send tunnel packets, with any source address, except to other pods. Others that the host routes for,
+//     such as Docker's containers, cannot send them to nodes. Nor can a Service lead packets from another port there.
+//   - If the tunnel is Authenticated and Encrypted, packets with the source of a remote pod must arrive through its
+//     device, and those of a local pod from that pod's link. Destinations that see pod IPs, such as the node's own
+//     addresses with [Config].SkipMasquerade, are exempt, because pods reach them outside of the tunnel.
 //   - VXLAN packets use no conntrack entries, unless the host's firewall or NAT needs them; see [Tracking].
 //
 // The rules apply to IPv4 and IPv6. [Backend.Drops] counts the dropped packets.
