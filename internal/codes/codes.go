@@ -47,7 +47,7 @@ const (
 	WireGuardPeerWithoutKey = "wireguard-peer-without-key" // nodes lack a usable public key
 	WireGuardNoHandshake    = "wireguard-no-handshake"     // nodes do not answer a handshake; check that UDP port 51820 is open
 	WireGuardNoPodRange     = "wireguard-no-pod-range"     // `podRanges` does not cover the node's Pod CIDRs, so packets for unknown nodes leave [unencrypted](encrypt-traffic.md)
-	UnguardedPodRange       = "unguarded-pod-range"        // a pod range contains the node's address, so unencrypted packets to that range are not blocked
+	UnguardedPodRange       = "unguarded-pod-range"        // a pod range contains the node's address, so packets for unknown pods in that range are not dropped
 )
 
 // Firewall and flowtable
