@@ -113,6 +113,11 @@ func (f *Backend) updateUplinks(ctx context.Context) error {
 
 // watchLinks updates the uplinks after each change of a link or an address, until ctx ends.
 func (f *Backend) watchLinks(ctx context.Context) error {
+	return f.afterLinkChanges(ctx, func() error { return f.updateUplinks(ctx) })
+}
+
+// afterLinkChanges calls update until it succeeds, after each change of a link or an address, until ctx ends.
+func (f *Backend) afterLinkChanges(ctx context.Context, update func() error) error {
 	err := f.inNetNS(func() error {
 		return nl.Watch(ctx, nil, []nl.EventKind{nl.LinkEvent, nl.AddrEvent}, func(events []nl.Event) {
 			if nl.OnlyPortStates(events) {
@@ -120,7 +125,7 @@ func (f *Backend) watchLinks(ctx context.Context) error {
 			}
 
 			began := time.Now()
-			for f.updateUplinks(ctx) != nil && wait.Sleep(ctx, tick) {
+			for update() != nil && wait.Sleep(ctx, tick) {
 				began = time.Now()
 			}
 			wait.Sleep(ctx, min(20*time.Since(began), tick)) // pods that come and go cause many events
