@@ -53,9 +53,10 @@ const (
 // Firewall and flowtable
 const (
 	FirewallDropsTunnel  = "firewall-drops-tunnel" // the host's firewall drops tunnel packets
-	FirewallDropsPods    = "firewall-drops-pods"   // the host's firewall drops packets from or to pods; an advisory if that only affects [sockets bound to a node's IP](prepare-hosts.md#firewalld), some ports for the node's own connections, or host ports that `acceptForward` had opened
+	FirewallDropsPods    = "firewall-drops-pods"   // the host's firewall drops packets from or to pods; an advisory if that only affects [sockets bound to a node's IP](prepare-hosts.md#firewalld), some ports for the node's own connections, or the host ports of a closed host
 	FirewallShieldsNode  = "firewall-shields-node" // the host's firewall stops pods from reaching their own node, which may be intended
-	FirewallOpened       = "firewall-opened"       // `acceptForward` overrides a chain's drop policy, so host ports and NodePorts [are open](prepare-hosts.md#forward-with-the-policy-drop); this is only a note
+	FirewallOpened       = "firewall-opened"       // `acceptForward` [overrides a chain's drop policy](prepare-hosts.md#forward-with-the-policy-drop) for pods; this is only a note, which says what other hosts can reach
+	HostPortUndecided    = "host-port-undecided"   // the agent cannot tell what the host's INPUT rules do to a host port; [add a route rule](prepare-hosts.md#host-ports-on-a-closed-host). It stops the rollout if the port was open before the upgrade
 	FirewallUnreadable   = "firewall-unreadable"   // the host's rules cannot be read
 	TunnelNeedsNAT       = "tunnel-needs-nat"      // a NAT rule applies to packets for other nodes, but the tunnel is untracked
 	TunnelTracked        = "tunnel-tracked"        // tunnel packets use conntrack entries
