@@ -243,7 +243,7 @@ func (a *agent) checkRoutes(d *doctor.Doctor) {
 // checkFirewall prints the obstacles and the counters.
 func (a *agent) checkFirewall(d *doctor.Doctor) {
 	found, err := a.firewallFindings()
-	found = append(found, text.Findings(codes.FirewallUnreadable, "", err)...)
+	found = slices.Concat(found, a.backend.ForwardFindings(), text.Findings(codes.FirewallUnreadable, "", err))
 
 	good := "no rule was found that drops tunnel or pod traffic"
 	if len(status.Select(found, reconcile.Advisory)) > 0 {

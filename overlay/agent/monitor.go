@@ -13,7 +13,6 @@ import (
 	"sync"
 	"time"
 
-	"github.com/cnikit/cnikit/internal/advice"
 	"github.com/cnikit/cnikit/internal/codes"
 	"github.com/cnikit/cnikit/internal/wait"
 	"github.com/cnikit/cnikit/ipam"
@@ -241,6 +240,7 @@ const firewallInterval = 6 * time.Second
 // startFirewall reports the packets that the host's firewall or our own rules drop.
 func (a *agent) startFirewall(*Node) (Hooks, error) {
 	run := func(ctx context.Context) error {
+		var ofForward reconcile.Findings
 		for tracked := ""; wait.Tick(ctx, firewallInterval); {
 			if reason := a.backend.Tracked(); reason != tracked {
 				tracked = reason
@@ -251,6 +251,11 @@ func (a *agent) startFirewall(*Node) (Hooks, error) {
 			found, _ := a.firewallFindings()
 			drops, _ := a.backend.Drops()
 			a.warn("firewall", slices.Concat(found, unknownSources(drops)))
+			if current := a.backend.ForwardFindings(); !slices.Equal(current, ofForward) {
+				ofForward = current
+				a.refreshSoon()
+			}
+
 			if a.description.Encrypted { // only such a tunnel drops them
 				a.warn("clients", untranslatedClients(drops))
 			} else {
@@ -260,7 +265,8 @@ func (a *agent) startFirewall(*Node) (Hooks, error) {
 		return nil
 	}
 
-	return Hooks{Run: run, Metrics: []Metric{
+	// The first report must have a blocker of the forward rules, or the rollout would go on.
+	return Hooks{Run: run, Findings: a.backend.ForwardFindings, Metrics: []Metric{
 		{
 			Name: "cnikit_filter_dropped_packets_total", Labels: []string{"sender"},
 			Help: "Packets to the tunnel that the agent's rules have dropped, by sender: unknown, pod or client.",
@@ -282,8 +288,7 @@ func (a *agent) firewallObstacles() ([]filter.Obstacle, error) {
 	return a.backend.Obstacles(cmp.Or(a.opts.files.UsedBridge(), samplePod), a.description.Device)
 }
 
-// firewallFindings returns a finding for each of the host's chains that drops the network's packets, or would without
-// -accept-forward.
+// firewallFindings returns a finding for each of the host's chains that drops the network's packets.
 func (a *agent) firewallFindings() (found reconcile.Findings, err error) {
 	obstacles, err := a.firewallObstacles()
 
@@ -298,16 +303,6 @@ func (a *agent) firewallFindings() (found reconcile.Findings, err error) {
 		}
 		f.Fix += flags[o.Option]
 		found = append(found, f)
-	}
-
-	for _, chain := range a.backend.OpenedChains() {
-		found = append(found, reconcile.Finding{
-			Level: reconcile.Note, Code: codes.FirewallOpened, Subject: chain,
-			Message: "-accept-forward overrides the drop policy of " + chain +
-				", so other hosts can reach pods, host ports and NodePorts unless a rule in that chain drops them",
-			Fix: "if they should be closed and you have no such rule yet, " +
-				"see " + advice.RepoURL + "docs/run/prepare-hosts.md#forward-with-the-policy-drop",
-		})
 	}
 	return found, err
 }

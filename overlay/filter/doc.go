@@ -96,5 +96,10 @@
 // drop. Watch looks at the firewall and the routes every two seconds, and less often the more rules and routes it has
 // to read. Tables of iptables-legacy above 8 MB are not read.
 //
+// Those rules only accept, after the host's own. They accept what pods send, what comes from the tunnel or from other
+// nodes and their pods, and the replies. On a link where the host accepts incoming connections, they also accept all
+// other packets to pods. On other links, they accept DNAT at the host's addresses, such as to a host port, if the input
+// chains would accept the connection. [Backend.ForwardFindings] reports the host ports for which that cannot be told.
+//
 // [design]: https://github.com/cnikit/cnikit/blob/main/docs/design/vxlan.md#the-filter
 package filter

@@ -62,8 +62,8 @@ type Config struct {
 
 	Tracking Tracking // when conntrack sees tunnel packets; default [TrackWhenNeeded]
 
-	// By default, rules accept packets from and to the node's Pod CIDRs and tunnel device at the end of each forward
-	// chain of nftables or iptables-nft whose policy is drop. SkipAcceptForward removes these rules of the network.
+	// By default, rules accept the network's packets at the end of each forward chain of nftables or iptables-nft whose
+	// policy is drop; see the package comment. SkipAcceptForward removes these rules of the network.
 	// iptables-legacy is never changed.
 	SkipAcceptForward bool
 }
@@ -430,7 +430,7 @@ func (f *Backend) Cleanup(ctx context.Context) error {
 	if err := f.Backend.Cleanup(ctx); err != nil {
 		return err
 	}
-	return errors.Join(f.keeper.Do((*nft.Conn).Remove), f.writeForwardRules(nil))
+	return errors.Join(f.keeper.Do((*nft.Conn).Remove), f.writeForwardRules(ctx, nil))
 }
 
 // inNetNS runs a function in the network namespace of the rules.

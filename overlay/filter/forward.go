@@ -9,7 +9,12 @@ import (
 	"sync"
 	"time"
 
+	"github.com/cnikit/cnikit/internal/advice"
+	"github.com/cnikit/cnikit/internal/codes"
 	"github.com/cnikit/cnikit/internal/kernel/firewall"
+	"github.com/cnikit/cnikit/internal/kernel/nl"
+	"github.com/cnikit/cnikit/internal/wait"
+	"github.com/cnikit/cnikit/reconcile"
 )
 
 // forward is the store of our rules in the host's forward chains, which are one key.
@@ -45,40 +50,41 @@ func (f *Backend) desiredForward() forwardState {
 	return forwardState{}
 }
 
-// admission adds the tunnel to the Pod CIDRs. When a NodePort or load balancer leads to another node's pod, neither
-// address is in this node's Pod CIDRs, and kube-proxy's nftables mode does not accept the packet either.
-func (f *Backend) admission(podCIDRs []netip.Prefix) firewall.Admission {
-	if !f.tunnel.known() { // the device may carry other traffic
-		return firewall.Admission{Prefixes: podCIDRs}
-	}
-	return firewall.Admission{Prefixes: podCIDRs, Link: f.tunnel.device}
-}
-
 // forwardCheck has the last observation of the forward rules.
 type forwardCheck struct {
 	mu     sync.Mutex
-	cache  firewall.Cache
+	cache  firewall.AdmitCache
 	inSync bool      // the kernel had the desired rules
 	due    time.Time // of the next check between rounds
+
+	admission  firewall.Admission
+	nodes      *nodes // that the admission is for
+	knowsLinks bool   // no link or address has changed since
 }
 
 // Observe implements [reconcile.Store].
-func (s forward) Observe(context.Context) (map[string]forwardState, error) {
+func (s forward) Observe(ctx context.Context) (map[string]forwardState, error) {
 	a := &s.backend.forwardCheck
 	a.mu.Lock()
 	defer a.mu.Unlock()
 
+	a.knowsLinks = false
 	have := s.backend.desiredForward()
-	right, err := s.backend.admits(have)
-	a.inSync, have.differs = right, !right
+	right, err := s.backend.admits(ctx, have)
+	have.differs = !right
+	a.inSync = a.inSync || right // a plan observes too, but repairs nothing
 	return map[string]forwardState{forwardKey: have}, err
 }
 
 // admits reports whether the kernel's rules match want. The caller holds f.forwardCheck.mu.
-func (f *Backend) admits(want forwardState) (right bool, err error) {
+func (f *Backend) admits(ctx context.Context, want forwardState) (right bool, err error) {
 	a := &f.forwardCheck
+	if err := f.refreshAdmission(ctx, want.podCIDRs); err != nil {
+		return false, err
+	}
+
 	err = f.inNetNS(func() (err error) {
-		right, err = f.firewall.Admits(&a.cache, f.config.shortName(), f.admission(want.podCIDRs))
+		right, err = f.firewall.Admits(&a.cache, f.config.shortName(), a.admission)
 		return err
 	})
 	if a.cache.Rest > 0 {
@@ -87,8 +93,40 @@ func (f *Backend) admits(want forwardState) (right bool, err error) {
 	return right, err
 }
 
+// watchForward triggers a repair when the host's rules, its links or the nodes have changed, until ctx ends.
+func (f *Backend) watchForward(ctx context.Context, trigger func(...reconcile.Target)) error {
+	check := func(ctx context.Context) {
+		if f.admissionLost(ctx) {
+			trigger(f.forward)
+		}
+	}
+
+	poll := func(ctx context.Context) error {
+		for wait.Tick(ctx, tick/2) { // pods are cut off until the rules are back
+			check(ctx)
+		}
+		return nil
+	}
+
+	followLinks := func(ctx context.Context) error {
+		return f.afterLinkChanges(ctx, func() error {
+			f.forwardCheck.mu.Lock()
+			f.forwardCheck.knowsLinks = false
+			urgent := len(f.forwardCheck.cache.Opened) > 0 // a pod may have a link that no rule names
+			f.forwardCheck.mu.Unlock()
+
+			if urgent {
+				check(ctx)
+			}
+			return nil
+		})
+	}
+
+	return wait.Together(ctx, poll, followLinks)
+}
+
 // admissionLost reports whether the rules were correct and no longer are. The engine retries a failed repair itself.
-func (f *Backend) admissionLost() bool {
+func (f *Backend) admissionLost(ctx context.Context) bool {
 	a := &f.forwardCheck
 	a.mu.Lock()
 	defer a.mu.Unlock()
@@ -96,7 +134,7 @@ func (f *Backend) admissionLost() bool {
 	if time.Now().Before(a.due) {
 		return false
 	}
-	right, err := f.admits(f.desiredForward())
+	right, err := f.admits(ctx, f.desiredForward())
 	if err != nil {
 		return false
 	}
@@ -114,39 +152,106 @@ func (f *Backend) forwardPending() bool {
 
 	f.forwardCheck.mu.Lock()
 	defer f.forwardCheck.mu.Unlock()
-	right, _ := f.admits(f.desiredForward())
+
+	ctx := nl.WithView(context.Background(), f.view.Load()) //nolint:forbidigo // it only carries the view
+	right, _ := f.admits(ctx, f.desiredForward())
 	return !right
 }
 
-// OpenedChains describes the chains whose drop policy our rules override, as of the last observation or
-// [Backend.Obstacles]. That policy no longer keeps other hosts from pods, host ports and NodePorts.
-func (f *Backend) OpenedChains() []string {
+// openings returns the chains with our rules, as of the last observation or [Backend.Obstacles].
+func (f *Backend) openings() []firewall.Opening {
 	f.forwardCheck.mu.Lock()
 	defer f.forwardCheck.mu.Unlock()
-	return slices.Clone(f.forwardCheck.cache.Opened)
+	return f.forwardCheck.cache.Opened
+}
+
+// OpenedChains describes the chains whose drop policy our rules override, as of the last observation or
+// [Backend.Obstacles].
+func (f *Backend) OpenedChains() (chains []string) {
+	for _, o := range f.openings() {
+		chains = append(chains, o.Chain)
+	}
+	return chains
+}
+
+// ForwardFindings returns a note for each of [Backend.OpenedChains] that says what strangers can reach, and a warning
+// for each host port whose verdict in the host's input chains cannot be told. If an earlier release had opened such a
+// port, it stays open, and a blocker comes with the warning. It does no I/O.
+func (f *Backend) ForwardFindings() (found reconcile.Findings) {
+	for _, o := range f.openings() {
+		found = append(found, openedNote(o))
+
+		for _, d := range o.Doubts {
+			warning := doubtWarning(o.Chain, d)
+			found = append(found, warning)
+			if d.Kept {
+				warning.Level = reconcile.Blocker
+				found = append(found, warning)
+			}
+		}
+	}
+	return found
+}
+
+const forwardAdvice = "see " + advice.RepoURL + "docs/run/prepare-hosts.md#forward-with-the-policy-drop"
+
+func openedNote(o firewall.Opening) reconcile.Finding {
+	note := reconcile.Finding{Level: reconcile.Note, Code: codes.FirewallOpened, Subject: o.Chain}
+	note.Message = "the network's rules override the drop policy of " + o.Chain
+	if !o.Closed {
+		note.Message += "; the host accepts incoming connections, so other hosts can also reach pods, host ports and " +
+			"NodePorts unless a rule in that chain drops them"
+		note.Fix = "if they should be closed, " + forwardAdvice
+		return note
+	}
+
+	note.Message += " for the cluster's own traffic; other hosts reach host ports only as far as the input chains allow"
+	note.Fix = "to open NodePorts and load balancers, run `ufw route allow proto tcp to any port POD_PORT` " +
+		"for kube-proxy's nftables mode, or `ufw allow NODE_PORT/tcp` for IPVS; its iptables mode opens most of them " +
+		"before ufw can refuse; " + forwardAdvice
+	return note
+}
+
+func doubtWarning(chain string, d firewall.Doubt) reconcile.Finding {
+	port := fmt.Sprintf("%d/%s", d.Port, d.Protocol)
+	effect := "so " + chain + " drops the connections in doubt"
+	if d.Kept {
+		effect = "so it stays open in " + chain + ", but only until its pod or the firewall restarts"
+	}
+
+	return reconcile.Finding{
+		Code: codes.HostPortUndecided, Subject: port,
+		Message: "cannot tell whom the host's input chains admit to the host port " + port +
+			", as with a rate limit or an ipset, " + effect,
+		Fix: fmt.Sprintf("decide with a forward rule for the pod's port, such as "+
+			"`ufw route allow proto %s to any port %d`, or the same with limit or deny", d.Protocol, d.PodPort),
+	}
 }
 
 // Apply implements [reconcile.Store].
-func (s forward) Apply(_ context.Context, _ string, want forwardState, _ *forwardState) error {
-	a := &s.backend.forwardCheck
-	a.mu.Lock()
-	defer a.mu.Unlock()
-
-	err := s.backend.writeForwardRules(want.podCIDRs)
-	a.inSync = err == nil
-	return err
+func (s forward) Apply(ctx context.Context, _ string, want forwardState, _ *forwardState) error {
+	return s.backend.writeForwardRules(ctx, want.podCIDRs)
 }
 
 // Delete implements [reconcile.Store].
-func (s forward) Delete(context.Context, string, forwardState) error {
-	return s.backend.writeForwardRules(nil)
+func (s forward) Delete(ctx context.Context, _ string, _ forwardState) error {
+	return s.backend.writeForwardRules(ctx, nil)
 }
 
-// writeForwardRules makes the forward chains accept the Pod CIDRs. Without any, it removes the network's rules.
-func (f *Backend) writeForwardRules(podCIDRs []netip.Prefix) error {
-	err := f.inNetNS(func() error { return f.firewall.Admit(f.config.shortName(), f.admission(podCIDRs)) })
-	if len(podCIDRs) == 0 && errors.Is(err, errors.ErrUnsupported) {
-		return nil
+// writeForwardRules makes the forward chains accept the network's packets. Without Pod CIDRs, it removes its rules.
+func (f *Backend) writeForwardRules(ctx context.Context, podCIDRs []netip.Prefix) error {
+	a := &f.forwardCheck
+	a.mu.Lock()
+	defer a.mu.Unlock()
+
+	err := f.refreshAdmission(ctx, podCIDRs)
+	if err == nil {
+		err = f.inNetNS(func() error { return f.firewall.Admit(&a.cache, f.config.shortName(), a.admission) })
 	}
+	if len(podCIDRs) == 0 && errors.Is(err, errors.ErrUnsupported) {
+		err = nil
+	}
+
+	a.inSync = err == nil
 	return err
 }

@@ -55,20 +55,19 @@ const (
 
 // pollHost adapts the rules to the firewall and the routes of the host until ctx ends.
 func (f *Backend) pollHost(ctx context.Context, trigger func(...reconcile.Target)) error {
-	interval := hostInterval
-	if f.accepts { // pods are cut off until the rules are back
-		interval = tick / 2
+	poll := func(ctx context.Context) error {
+		for wait.Tick(ctx, hostInterval) {
+			if f.checkHost() {
+				f.wantRules()
+			}
+		}
+		return nil
 	}
 
-	for wait.Tick(ctx, interval) {
-		if f.checkHost() {
-			f.wantRules()
-		}
-		if f.accepts && f.admissionLost() {
-			trigger(f.forward)
-		}
+	if !f.accepts {
+		return poll(ctx)
 	}
-	return nil
+	return wait.Together(ctx, poll, func(ctx context.Context) error { return f.watchForward(ctx, trigger) })
 }
 
 // firstHostCheck reads the facts before the first rules are written, so that a restart does not change the rules.
@@ -133,7 +132,7 @@ func (f *Backend) unanswerableAddress(n *nodes, r *routes) netip.Addr {
 // refreshSources returns the source routes. It reads all routes again after a pause that grows with their number, or at
 // once if the route to the internet has changed.
 func (h *hostWatch) refreshSources(n *nodes, r *routes, inside linkTest, before []sourceRoute) []sourceRoute {
-	exits := [2]exit{r.to(internetAddress(true)), r.to(internetAddress(false))} // IPv4, IPv6
+	exits := [2]exit{r.to(firewall.InternetAddress(true)), r.to(firewall.InternetAddress(false))} // IPv4, IPv6
 	if exits == h.exits && time.Now().Before(h.routesDue) {
 		return before
 	}
@@ -145,15 +144,6 @@ func (h *hostWatch) refreshSources(n *nodes, r *routes, inside linkTest, before 
 		return before
 	}
 	return sourceRoutes(all)
-}
-
-// internetAddress returns an address that stands for the destinations of the default route. It is not in a
-// documentation range, because firewalls often drop those. Nothing is sent to it.
-func internetAddress(ipv4 bool) netip.Addr {
-	if ipv4 {
-		return netip.AddrFrom4([4]byte{23, 45, 67, 89})
-	}
-	return netip.AddrFrom16([16]byte{0x26, 0, 0x14, 0, 15: 0x89})
 }
 
 // clientPort stands for the ephemeral ports.

@@ -284,13 +284,15 @@ func TestClosingOpenedHostPortsIsAnAdvisory(t *testing.T) {
 func TestAcceptForward(t *testing.T) {
 	t.Parallel()
 	s := newSite(t, filter.Config{})
-	const ours = `-A FORWARD -s 10.244.1.0/24 -m comment --comment "cnikit_overlay_cnikit from 10.244.1.0/24" -j ACCEPT
--A FORWARD -d 10.244.1.0/24 -m comment --comment "cnikit_overlay_cnikit to 10.244.1.0/24" -j ACCEPT
--A FORWARD -i cnikit.5000 -m comment --comment "cnikit_overlay_cnikit from cnikit.5000" -j ACCEPT
--A FORWARD -o cnikit.5000 -m comment --comment "cnikit_overlay_cnikit to cnikit.5000" -j ACCEPT
+	const ours = `-A FORWARD -s 10.244.1.0/24 -i pod -m comment --comment "OWNER from 10.244.1.0/24 on pod" -j ACCEPT
+-A FORWARD -s 10.244.1.0/24 -i veth+ -m comment --comment "OWNER from 10.244.1.0/24 on veth+" -j ACCEPT
+-A FORWARD -i cnikit.5000 -m comment --comment "OWNER on cnikit.5000" -j ACCEPT
+-A FORWARD -d 10.244.1.0/24 -m comment --comment "OWNER to 10.244.1.0/24" -j ACCEPT
+-A FORWARD -o cnikit.5000 -m comment --comment "OWNER to cnikit.5000" -j ACCEPT
 `
 	has := func(want string) {
 		t.Helper()
+		want = strings.ReplaceAll(want, "OWNER", "cnikit_overlay_cnikit")
 		s.a.eventually(want, func() bool { return s.a.ns.Run("iptables -S FORWARD") == want })
 	}
 	s.a.ns.Run("iptables -P FORWARD DROP; ip6tables -P FORWARD DROP")

@@ -89,8 +89,8 @@ type inspector struct {
 // podLink and tunnelLink name the interfaces that lead to the pods of this node and of other nodes; for routed pods,
 // podLink is any name that begins with "veth".
 // A chain that keeps pods from their own node is an advisory, because that may be intended. So is one that only stops
-// sockets that are bound to another node's IP, which are rare, that closes the host ports which
-// our rules opened, or that lets the node reach only some ports of pods.
+// sockets that are bound to another node's IP, which are rare, that closes only host ports on a host whose
+// drop policy our rules override, or that lets the node reach only some ports of pods.
 // A rule that cannot be evaluated is assumed to let packets pass. It also looks for IPVS services on the tunnel's port.
 //
 // An empty tunnelLink means the device in the description of the backend, and without a tunnel the link of the routes
@@ -253,9 +253,10 @@ func (f *Backend) podObstacles(all *paths, results []firewall.Result, pending bo
 		case admitsSomePorts:
 			level = reconcile.Advisory
 			fix = "unless that is intended, " + fix
-		case slices.Equal(cut[c], []string{toHostPorts}) && len(f.OpenedChains()) > 0: // the documented remedy
+		case slices.Equal(cut[c], []string{toHostPorts}) && len(f.OpenedChains()) > 0: // as on any closed host
 			level = reconcile.Advisory
-			fix = "unless that is intended, accept forwarded packets to the pods' container ports"
+			fix = "unless that is intended, accept incoming connections to the host ports, " +
+				"or forwarded packets to the pods' container ports"
 		case slices.Equal(cut[c], []string{fromBoundSockets}):
 			level = reconcile.Advisory
 			fix = "few programs do that; if yours do, accept packets that the host forwards from " + all.tunnel
@@ -467,7 +468,8 @@ func (p *paths) addPeers(own netip.Prefix, link string, peers []overlay.Peer) {
 // outside returns an address outside the cluster in the pod's family, and the interface that leads to it. That is an
 // internet address or, without a route to it, an address next to the node's.
 func (p *paths) outside(pod netip.Addr) (netip.Addr, string) {
-	for _, addr := range []netip.Addr{internetAddress(pod.Is4()), p.self.Address(pod).Next(), p.self.Address(pod).Prev()} {
+	node := p.self.Address(pod)
+	for _, addr := range []netip.Addr{firewall.InternetAddress(pod.Is4()), node.Next(), node.Prev()} {
 		if !addr.IsValid() {
 			continue
 		}

@@ -2,6 +2,7 @@
 // nftables, iptables-nft and iptables-legacy.
 //
 // [Drops] finds the rule that drops one forwarded packet. [Firewall.Evaluate] handles many packets repeatedly, at a
-// cost that is limited on hosts with large rulesets. [Firewall.Admit] adds rules that override a drop policy.
-// [HasVirtualService] asks IPVS, which intercepts packets without any rule.
+// cost that is limited on hosts with large rulesets. [Firewall.Admit] adds rules that override a drop policy,
+// for strangers only as far as the input chains accept them. [HasVirtualService] asks IPVS, which intercepts
+// packets without any rule.
 package firewall

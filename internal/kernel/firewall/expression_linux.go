@@ -48,6 +48,11 @@ const words = 20 // registers of four bytes
 
 // evaluate returns the effect of a rule's expressions on a packet.
 func evaluate(all []expression, p *probe, s *tableSets) step {
+	if p.bounds != nil {
+		p.bounds.addExpressions(all, p, s)
+		return step{}
+	}
+
 	e := evaluation{packet: p, sets: s, step: step{match: always}}
 	for i := 0; i < len(all) && e.match != never; i++ {
 		e.run(&all[i])
@@ -97,6 +102,12 @@ func (e *evaluation) run(x *expression) {
 		e.verdict = translate
 	case "queue":
 		e.target("NFQUEUE")
+	case "limit":
+		e.require(e.packet.assume(always).negateIf(x.number(unix.NFTA_LIMIT_FLAGS)&unix.NFT_LIMIT_F_INV != 0))
+	case "exthdr":
+		// Unless it only tests for an IPv6 extension header, or reads an option, the rule ends without that header.
+		e.require(min(perhaps, matches(x.number(unix.NFTA_EXTHDR_OP)+x.number(unix.NFTA_EXTHDR_FLAGS) != 0)))
+		clear(e.known[:])
 	case "counter", "log", "notrack", "last", "flow_offload":
 	default:
 		e.require(perhaps)
@@ -206,7 +217,9 @@ func (e *evaluation) lookup(x *expression) {
 	set := x.attrs[unix.NFTA_LOOKUP_SET].Text()
 	var value []byte
 	found := perhaps
-	if key := e.read(x.attrs[unix.NFTA_LOOKUP_SREG], e.sets.keySize(set)); key != nil {
+	if size := e.sets.keySize(set); size == 0 { // packets fill it
+		found = e.packet.assume(never)
+	} else if key := e.read(x.attrs[unix.NFTA_LOOKUP_SREG], size); key != nil {
 		value, found = e.sets.element(set, bytes.Clone(key))
 	}
 

@@ -1,6 +1,7 @@
 package firewall
 
 import (
+	"bytes"
 	"cmp"
 	"errors"
 	"fmt"
@@ -66,7 +67,8 @@ type listing struct {
 type reader struct {
 	conn, lookups *nft.Conn // lookups need their own socket, because they happen during a dump
 	generation    uint32
-	work          int // objects that were read
+	work          int    // objects that were read
+	owner         string // if set, evaluations skip the rules that [Firewall.Admit] has added for it
 
 	// expires is when the list of base chains will be renewed, if it is older than generation. Otherwise it is zero.
 	expires time.Time
@@ -299,7 +301,7 @@ func (s *reader) base(c chainName) (b baseChain, ok bool, err error) {
 		return baseChain{}, false, err
 	}
 
-	sets := &tableSets{reader: s, table: c, sizes: map[string]int{}}
+	sets := &tableSets{reader: s, table: c, sizes: map[string]int{}, found: map[[2]string]lookupResult{}}
 	return baseChain{
 		family: c.family, title: c.String(), table: c.table, start: c.name,
 		hook: header.Hook.At, nat: header.Hook.Type == "nat", drops: header.Drops,
@@ -308,12 +310,18 @@ func (s *reader) base(c chainName) (b baseChain, ok bool, err error) {
 			more := true
 			current := func(p *probe) step { return evaluate(all, p, sets) }
 			return s.eachRule(chainName{c.family, c.table, chain}, func(rule nlmsg.Object) {
-				if more {
-					all = decodeExpressions(all[:0], rule.Attrs)
-					more = yield(current)
-				} else {
+				if !more {
 					s.work++
+					return
 				}
+
+				all = decodeExpressions(all[:0], rule.Attrs)
+				if s.owner != "" {
+					if _, ours := s.ownComment(nft.DecodeRule(rule.Attrs), all); ours {
+						return
+					}
+				}
+				more = yield(current)
 			})
 		},
 	}, true, nil
@@ -334,9 +342,16 @@ type tableSets struct {
 	*reader
 	table chainName
 	sizes map[string]int
+	found map[[2]string]lookupResult // by set and key, because many packets share a key
 }
 
-func (t *tableSets) get(kind uint16, set string, more []byte) (nlmsg.Attrs, error) {
+type lookupResult struct {
+	value []byte
+	found match
+}
+
+// open returns the connection for lookups.
+func (t *tableSets) open() (*nft.Conn, error) {
 	if t.lookups == nil {
 		c, err := nft.Open(nil, unix.NFPROTO_UNSPEC, "")
 		if err != nil {
@@ -344,10 +359,41 @@ func (t *tableSets) get(kind uint16, set string, more []byte) (nlmsg.Attrs, erro
 		}
 		t.lookups = c
 	}
+	return t.lookups.Beside(t.table.family, t.table.table), nil
+}
+
+func (t *tableSets) get(kind uint16, set string, more []byte) (nlmsg.Attrs, error) {
+	conn, err := t.open()
+	if err != nil {
+		return nil, err
+	}
 
 	t.work++
 	// Set and element requests use the same attribute number for the set's name.
-	return t.lookups.Beside(t.table.family, t.table.table).Get(kind, nlmsg.Text(unix.NFTA_SET_NAME, set), more)
+	return conn.Get(kind, nlmsg.Text(unix.NFTA_SET_NAME, set), more)
+}
+
+// elements returns all elements of a set. ok is false if it has more than limit, or cannot be read.
+func (t *tableSets) elements(set string, limit int) (all []nft.Element, ok bool) {
+	conn, err := t.open()
+	if err != nil {
+		return nil, false
+	}
+
+	// Count them first, because a block list may not fit into memory.
+	count := 0
+	err = conn.Scan(unix.NFT_MSG_GETSETELEM, func(list nlmsg.Object) {
+		for range list.Get(unix.NFTA_SET_ELEM_LIST_ELEMENTS).All() {
+			count++
+		}
+	}, nlmsg.Text(unix.NFTA_SET_NAME, set))
+	t.work += 1 + count/10
+	if count > limit || (err != nil && !errors.Is(err, nlmsg.ErrChanged)) {
+		return nil, false
+	}
+
+	all, err = conn.Elements(set)
+	return all, err == nil
 }
 
 // keySize returns the key length in bytes, or 0 if the content of the set is unknown.
@@ -369,6 +415,21 @@ func (t *tableSets) keySize(set string) int {
 
 // element returns the nested data of the element that matches a key.
 func (t *tableSets) element(set string, key []byte) (value []byte, found match) {
+	id := [2]string{set, string(key)}
+	result, ok := t.found[id]
+	if !ok {
+		if len(t.found) > maxCells {
+			clear(t.found)
+		}
+		value, result.found = t.ask(set, key)
+		result.value = bytes.Clone(value)
+		t.found[id] = result
+	}
+	return result.value, result.found
+}
+
+// ask is [tableSets.element] without its cache.
+func (t *tableSets) ask(set string, key []byte) (value []byte, found match) {
 	const catchAll = 2 // NFT_SET_ELEM_CATCHALL, since Linux 5.13
 	get := func(element []byte) (nlmsg.Attrs, error) {
 		list := nlmsg.Nest(unix.NFTA_SET_ELEM_LIST_ELEMENTS, nlmsg.Nest(unix.NFTA_LIST_ELEM, element))

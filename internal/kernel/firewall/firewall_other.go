@@ -11,12 +11,14 @@ import (
 
 type Firewall struct{ Skip, Except string }
 
+type survey struct{}
+
 func (f *Firewall) Evaluate(*Cache, []Packet) ([]Result, error) { return nil, errors.ErrUnsupported }
 
-func (f *Firewall) Admits(*Cache, string, Admission) (bool, error) {
+func (f *Firewall) Admits(*AdmitCache, string, Admission) (bool, error) {
 	return false, errors.ErrUnsupported
 }
 
-func (f *Firewall) Admit(string, Admission) error { return errors.ErrUnsupported }
+func (f *Firewall) Admit(*AdmitCache, string, Admission) error { return errors.ErrUnsupported }
 
 func HasVirtualService(netip.AddrPort) (bool, error) { return false, errors.ErrUnsupported }

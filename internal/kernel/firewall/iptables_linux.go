@@ -29,8 +29,16 @@ func readUint16(b []byte) uint16 { return binary.NativeEndian.Uint16(b) }
 func (p *probe) matchExtension(name []byte, revision uint32, info []byte) match {
 	is := func(wanted string, size int) bool { return string(name) == wanted && len(info) >= size }
 	switch {
+	case p.bounds != nil:
+		p.bounds.addExtension(name, info)
 	case is("comment", 0):
 		return always
+	case is("rt", 0), is("frag", 0), is("hbh", 0), is("dst", 0): // the packet has no IPv6 extension header
+		return never
+	case is("limit", 0):
+		return p.assume(always)
+	case is("set", 4) && revision >= 1: // index, dimensions, flags
+		return p.assume(never).negateIf(info[3]&1 != 0)
 	case is("conntrack", conntrackFlags+6) && revision >= 2:
 		return p.matchConntrack(info)
 	case is("state", 4):

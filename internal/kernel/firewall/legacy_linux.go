@@ -163,6 +163,11 @@ func (l legacy) eachRule(entries []byte, name string, first, policy int, yield f
 		at += size
 
 		more := yield(func(p *probe) step {
+			if p.bounds != nil {
+				p.bounds.add(p.bounds.masked(p.bounds.source(), entry[2*l.addr:]), entry[:l.addr])
+				return step{match: p.matchExtensions(entry[l.matches:target])}
+			}
+
 			s := step{match: l.match(entry, p), isGoto: entry[l.invert-1]&l.goTo != 0}
 			if s.match != never {
 				s.match = both(s.match, p.matchExtensions(entry[l.matches:target]))

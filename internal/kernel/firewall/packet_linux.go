@@ -12,6 +12,7 @@ import (
 // These are the states and the status bits of connections (linux/netfilter/nf_conntrack_common.h).
 const (
 	ctEstablished = 1 << 1
+	ctRelated     = 1 << 2
 	ctNew         = 1 << 3
 	ctUntracked   = 1 << 6
 
@@ -32,6 +33,11 @@ type probe struct {
 
 	getsMark, marked bool // a rule may set a mark; this pass treats the mark as unknown
 	result           Result
+
+	// These are for a [sweep]. A usual probe is of a client that is on no list and within all rate limits, and skips the
+	// other rules that cannot be decoded. With bounds, a rule only records them.
+	usual  bool
+	bounds *bounds
 }
 
 // A link is an interface's name and index, encoded as in nftables registers.
@@ -131,6 +137,20 @@ func (p *probe) setPeer(peer netip.Addr) {
 		whole := peer.As16()
 		copy(p.header[p.peerAt():], whole[16-p.addressSize():])
 	}
+}
+
+// setPort sets the destination port; 0 is unknown.
+func (p *probe) setPort(port uint16) {
+	p.DstPort = port
+	binary.BigEndian.PutUint16(p.segment[2:], port)
+}
+
+// assume returns the match of a condition that depends on the host's state: ordinary for a usual probe.
+func (p *probe) assume(ordinary match) match {
+	if p.usual {
+		return ordinary
+	}
+	return perhaps
 }
 
 // network returns a part of the IP header.

@@ -77,12 +77,6 @@ type Block struct {
 	Peer      netip.Addr // the first of [Packet].Peers whose packet is dropped
 }
 
-// An Admission has the sources and destinations whose packets [Firewall.Admit] accepts. The zero value has none.
-type Admission struct {
-	Prefixes []netip.Prefix
-	Link     string // only in the tables that get rules for a prefix; may be empty
-}
-
 // match is the result of comparing a rule with a packet, in three-valued logic: it is "perhaps" for conditions that
 // cannot be decoded. The values are ordered so that min is AND and max is OR.
 type match int
@@ -214,15 +208,10 @@ type Cache struct {
 	// CPU time does not.
 	Rest time.Duration
 
-	// Opened describes the chains that have or need the rules of [Firewall.Admit], as of the last [Firewall.Admits].
-	Opened []string
-
 	generation uint32    // the nftables generation ID, which is never 0
 	expires    time.Time // when the results expire even if the generation stays; zero means never
 	packets    []Packet
 	results    []Result
-	admission  Admission
-	admitted   bool
 }
 
 func (cache *Cache) validAt(generation uint32) bool {
