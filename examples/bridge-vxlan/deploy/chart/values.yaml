@@ -59,9 +59,9 @@ translateSources: false
 # See https://github.com/cnikit/cnikit/blob/main/docs/run/configure.md#direct-routes
 directRoutes: never
 
-# Accepts packets from and to the node's Pod CIDRs and tunnel at the end of each FORWARD chain whose policy is drop, as
-# on hosts with Docker or ufw. That also opens host ports and NodePorts. Turn it off if you rely on that policy to limit
-# pods.
+# Accepts the cluster's traffic at the end of each FORWARD chain whose policy is drop, as on hosts with Docker or ufw.
+# Other hosts get only as far as the rules for incoming connections allow. Turn it off if you rely on that policy to
+# limit pods.
 # See https://github.com/cnikit/cnikit/blob/main/SECURITY.md#the-hosts-firewall
 acceptForward: true
 
