@@ -265,8 +265,13 @@ func (a *agent) startFirewall(*Node) (Hooks, error) {
 		return nil
 	}
 
-	// The first report must have a blocker of the forward rules, or the rollout would go on.
-	return Hooks{Run: run, Findings: a.backend.ForwardFindings, Metrics: []Metric{
+	// The first report must have a blocker of the forward rules, or the rollout would go on. check asks by itself.
+	findings := a.backend.ForwardFindings
+	if a.dry {
+		findings = nil
+	}
+
+	return Hooks{Run: run, Findings: findings, Metrics: []Metric{
 		{
 			Name: "cnikit_filter_dropped_packets_total", Labels: []string{"sender"},
 			Help: "Packets to the tunnel that the agent's rules have dropped, by sender: unknown, pod or client.",

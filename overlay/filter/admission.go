@@ -29,10 +29,11 @@ func (f *Backend) refreshAdmission(ctx context.Context, podCIDRs []netip.Prefix)
 		a.Tunnel = f.tunnel.device
 	}
 
-	if !c.knowsLinks || !slices.Equal(podCIDRs, c.admission.PodCIDRs) {
+	inside := f.insideLinks()
+	if !c.knowsLinks || !slices.Equal(podCIDRs, c.admission.PodCIDRs) || !slices.Equal(inside, c.inside) {
 		err := f.withRoutes(func(r *routes) error {
 			all, err := r.allLinks(ctx)
-			a.PodLinks, a.Uplinks, a.Addresses = f.sortLinks(all, podCIDRs, r.exitLinks(n))
+			a.PodLinks, a.Uplinks, a.Addresses = f.sortLinks(all, a, inside, r.exitLinks(n))
 			return err
 		})
 		if err != nil {
@@ -44,8 +45,22 @@ func (f *Backend) refreshAdmission(ctx context.Context, podCIDRs []netip.Prefix)
 		senders := firewall.Senders(sync.OnceValues(func() (_, _ []nft.Range) { return f.senders(n.self, a.Tunnel != "") }))
 		a.Senders = &senders
 	}
-	c.admission, c.nodes, c.knowsLinks = a, n, true
+
+	c.admission, c.nodes = a, n
+	c.inside, c.knowsLinks = inside, true
 	return nil
+}
+
+// insideLinks returns the links besides the tunnel that lead to pods, whether or not they exist. While the port or the
+// VNI changes, the former device needs its rules before it is renamed.
+func (f *Backend) insideLinks() []string {
+	all := slices.DeleteFunc(slices.Clone(f.config.inside), func(name string) bool { return name == f.tunnel.device })
+	for _, id := range f.tunnels.Others() {
+		if id.VNI != 0 {
+			all = append(all, id.Device())
+		}
+	}
+	return all
 }
 
 // senders implements [firewall.Senders].
@@ -95,7 +110,7 @@ func (r *routes) exitLinks(n *nodes) []string {
 // sortLinks returns the patterns for the links of pods, the links of strangers, and the host's addresses. Unlike
 // [Backend.selectUplinks], it leaves a virtual link without an address to the pods, because an unknown plugin may have
 // created it. A bridge that pods share with the node's address is in both lists.
-func (f *Backend) sortLinks(all []link, podCIDRs []netip.Prefix, exits []string) (
+func (f *Backend) sortLinks(all []link, a firewall.Admission, inside, exits []string) (
 	podLinks, uplinks []string, addresses []netip.Addr,
 ) {
 	bridges, hasPods := map[int]bool{}, map[int]bool{}
@@ -105,13 +120,14 @@ func (f *Backend) sortLinks(all []link, podCIDRs []netip.Prefix, exits []string)
 	}
 
 	isOwnPod := func(addr netip.Addr) bool {
-		return slices.ContainsFunc(podCIDRs, func(cidr netip.Prefix) bool { return cidr.Contains(addr) })
+		return slices.ContainsFunc(a.PodCIDRs, func(cidr netip.Prefix) bool { return cidr.Contains(addr) })
 	}
 
 	// The rules are ready for the first pod of our plugins.
-	named, generated := slices.Clone(f.config.inside), []string{routedPodLink}
+	podLinks = slices.Clone(inside)
+	generated := []string{routedPodLink}
 	for _, l := range all {
-		if bridges[l.Master] || l.Kind == "ifb" || l.Name == nat.IPVSLink || l.Name == f.tunnel.device {
+		if bridges[l.Master] || l.Kind == "ifb" || l.Name == nat.IPVSLink || l.Name == a.Tunnel {
 			continue
 		}
 
@@ -120,25 +136,26 @@ func (f *Backend) sortLinks(all []link, podCIDRs []netip.Prefix, exits []string)
 		isExit := slices.Contains(exits, l.Name)
 		leadsOut := !f.isPodAlias(l.Alias) && (isExit || len(foreign) > 0)
 		hasGateway := len(foreign) < len(l.addrs)
+		servesPods := hasGateway && (!isExit || l.Kind == "bridge") // an uplink may have a tunnel address
+		isSpareNIC := l.Kind == "device" && l.Up && l.Master == 0
 		ofOnePod := l.Paired() || l.Kind == "tuntap" || f.isPodAlias(l.Alias)
 
 		switch {
 		case l.Name == "lo" || l.Kind == "dummy":
 			continue
-		case slices.Contains(named, l.Name):
+		case slices.Contains(inside, l.Name):
 		case ofOnePod && !leadsOut:
 			generated = append(generated, l.Name)
-		case hasPods[l.Index], hasGateway && (!isExit || l.Kind == "bridge"):
-			named = append(named, l.Name)
-		default:
-			leadsOut = leadsOut || (l.Up && l.Master == 0 && l.Kind == "device")
+		case hasPods[l.Index], servesPods:
+			podLinks = append(podLinks, l.Name)
+		case isSpareNIC:
+			leadsOut = true
 		}
 		if leadsOut {
 			uplinks = append(uplinks, l.Name)
 		}
 	}
 
-	podLinks = slices.DeleteFunc(named, func(name string) bool { return name == f.tunnel.device && f.tunnel.known() })
 	for _, name := range generated {
 		podLinks = append(podLinks, patternOf(name, uplinks))
 	}

@@ -58,8 +58,9 @@ type forwardCheck struct {
 	due    time.Time // of the next check between rounds
 
 	admission  firewall.Admission
-	nodes      *nodes // that the admission is for
-	knowsLinks bool   // no link or address has changed since
+	nodes      *nodes   // that the admission is for
+	inside     []string // likewise
+	knowsLinks bool     // no link or address has changed since
 }
 
 // Observe implements [reconcile.Store].

@@ -17,6 +17,7 @@ import (
 	"github.com/cnikit/cnikit/internal/test/testenv"
 	"github.com/cnikit/cnikit/overlay"
 	"github.com/cnikit/cnikit/overlay/filter"
+	"github.com/cnikit/cnikit/overlay/vxlan"
 	"github.com/cnikit/cnikit/reconcile"
 )
 
@@ -237,6 +238,44 @@ func TestUnmasqueradedPodsReachHostPortsOfAClosedHost(t *testing.T) {
 		"stranger": {s.outside, outside4, "192.0.2.1"},
 	}, "pod")
 	mustExchangeBothWays(t, s, 0)
+}
+
+func TestAClosedHostAcceptsItsFormerTunnel(t *testing.T) {
+	t.Parallel()
+	s := newGuardedSite(t, filter.Config{})
+	s.a.both("", essentials+"-A INPUT -p udp --dport 4790 -j ACCEPT; -P INPUT DROP; -P FORWARD DROP")
+	s.a.stop()
+
+	tunnel, err := vxlan.New(vxlan.Config{NetNS: s.a.ns.Path(), Port: 4790})
+	require.NoError(t, err)
+	t.Cleanup(func() { _ = tunnel.Close() })
+	s.a.run(tunnel, filter.Config{})
+	s.a.peer.Tunnel = overlay.Parameters{Port: 4789, VNI: 5000} // it has not advertised the new port yet
+	s.b.peer.Tunnel = s.a.peer.Tunnel
+	s.setNodes(s.a, s.b)
+
+	require.Contains(t, s.a.ns.Run("ip link"), "v5000p4789")
+	s.require(map[string]way{"pod": {s.b.pod, s.b.addr(0), s.a.addr(0)}}, "pod")
+}
+
+// A plugin of another program names its links as it likes, and a stranger's link may begin like those of our pods.
+func TestPodsAreKnownByTheirLinks(t *testing.T) {
+	t.Parallel()
+	s := newGuardedSite(t, filter.Config{})
+	s.a.both("", "-P FORWARD DROP")
+
+	pod, stranger := rig.NewHost(t), rig.NewHost(t)
+	s.a.ns.Veth("cali0123abc", pod, "eth0")
+	s.a.ns.Veth("veth-wan", stranger, "eth0")
+	s.a.ns.Up("cali0123abc")
+	s.a.ns.Up("veth-wan", "203.0.113.1/24")
+	s.a.ns.IP("route add 10.244.1.7 dev cali0123abc")
+	pod.Up("eth0", "10.244.1.7/24")
+	pod.Gateways("10.244.1.1")
+	stranger.Up("eth0", "203.0.113.2/24", "10.244.1.8/32")
+	stranger.Gateways("203.0.113.1")
+
+	s.require(map[string]way{"pod": {pod, "10.244.1.7", private4}, "forged": {stranger, "10.244.1.8", private4}}, "pod")
 }
 
 // requireSameVerdicts waits until the same packets reach the node and, through host ports, its pod.
