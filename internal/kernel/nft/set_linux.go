@@ -192,17 +192,20 @@ func (t SetType) encodeUserData() []byte {
 		return userData(at, value(0, kind), userData(1, data...))
 	}
 
+	raw := Target6.origin()
+	target := slices.Concat(
+		value(0, 0), value(1, 0), value(2, transportHeader), value(3, 8*raw.offset), value(4, 8*raw.size))
+
 	switch {
 	case t.key.number == typeLink:
 		return value(keyByteOrder, hostOrder)
 	case t.Ranges:
 		return value(keyByteOrder, networkOrder)
-	case t.key == concatenate([]Field{InLink, Target6}): // raw bytes need the expressions of the key ("typeof")
-		raw := Target6.origin()
+	case t.key == concatenate([]Field{Target6}): // raw bytes need the expressions of the key ("typeof")
+		return append(value(keyByteOrder, networkOrder), expression(keyTypeOf, exprPayload, target)...)
+	case t.key == concatenate([]Field{InLink, Target6}):
 		return expression(keyTypeOf, exprConcat,
-			expression(0, exprMeta, value(0, unix.NFT_META_IIFNAME)),
-			expression(1, exprPayload,
-				value(0, 0), value(1, 0), value(2, transportHeader), value(3, 8*raw.offset), value(4, 8*raw.size)))
+			expression(0, exprMeta, value(0, unix.NFT_META_IIFNAME)), expression(1, exprPayload, target))
 	}
 	return nil
 }

@@ -88,6 +88,7 @@ const (
 	InIndex    // four bytes; 0 for a packet of the host itself, and after routing for all packets before Linux 5.5
 	InLinkType // two bytes in host byte order
 	InLinkKind // such as "bridge", padded like a name
+	InGroup    // of the input interface: four bytes in host byte order
 	EtherType
 	Mark
 	DestType    // the type of the route to the destination: four bytes in host byte order
@@ -106,7 +107,8 @@ const (
 	OriginalDest6   // likewise
 
 	SourceMAC
-	FrameType // in the header of the frame; unlike EtherType, it does not skip VLAN tags
+	FrameType  // in the header of the frame; unlike EtherType, it does not skip VLAN tags
+	TaggedType // what follows the first VLAN tag
 	ARPSender
 	Source4
 	Dest4
