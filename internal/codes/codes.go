@@ -102,6 +102,8 @@ const (
 	PluginChoice       = "plugin-choice"       // the node [uses another plugin](configure.md#bridge-or-ptp) than the configured one, or ptp with `auto`
 	MixedPlugins       = "mixed-plugins"       // ptp pods and bridge pods run on one node, and cannot reach each other
 	UnmarkedLinks      = "unmarked-links"      // the plugin sets no owner alias on its links
+	ClaimsUnchecked    = "claims-unchecked"    // the kernel lacks the bridge family of nftables, so a pod can answer for its [neighbors' IPs](../reference/plugins.md#neighbors-on-a-bridge)
+	ClaimRefused       = "claim-refused"       // a pod has claimed to be a router, or [an address that is not its own](../reference/plugins.md#neighbors-on-a-bridge), within the last ten minutes
 	PrivateNetNSMount  = "private-netns-mount" // the agent cannot see the namespaces of newer pods
 	OtherCNI           = "other-cni"           // the host has an interface of another CNI
 	FlannelPresent     = "flannel-present"     // flannel is on the node, and `-flannel` is not set
