@@ -124,6 +124,13 @@ func isGone(c *nl.Conn, l link) bool {
 
 func isSticky(entry netlink.Neigh) bool { return entry.Flags&netlink.NTF_STICKY != 0 }
 
+// isGuarded reports whether a port gets no flooded frames. It then depends on its sticky entries, which package
+// cni/repair maintains.
+func isGuarded(c *nl.Conn, port int) bool {
+	floods, err := c.Floods(&netlink.Device{LinkAttrs: netlink.LinkAttrs{Index: port}})
+	return err == nil && !floods
+}
+
 // pins has a bridge's sticky FDB entries, which pin a MAC address to a port.
 type pins struct {
 	conn   *nl.Conn
@@ -150,7 +157,7 @@ func (p pins) recordSticky(entries []netlink.Neigh) {
 // has reports whether the bridge has a sticky entry for a link's MAC address, or the link needs none.
 func (p pins) has(l link) bool {
 	l.name = ""
-	if l.mac == "" || p.dumped[l] {
+	if l.mac == "" || p.dumped[l] || isGuarded(p.conn, l.index) {
 		return true
 	}
 
@@ -169,11 +176,11 @@ func (p pins) add(l link) error {
 	})
 }
 
-// unpin deletes the sticky FDB entries of all pods. The bridge learns their addresses again.
+// unpin deletes the sticky FDB entries of the pods that can do without. The bridge learns their addresses again.
 func (k *kernel) unpin(c *nl.Conn) error {
 	all, err := c.Links()
 	for _, l := range all {
-		if !k.isPodLink(l) || l.Attrs().MasterIndex == 0 {
+		if !k.isPodLink(l) || l.Attrs().MasterIndex == 0 || isGuarded(c, l.Attrs().Index) {
 			continue
 		}
 

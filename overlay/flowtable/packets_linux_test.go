@@ -263,6 +263,7 @@ func (s cluster) testCleanup(t *testing.T) {
 	s.a.stop()
 	c := dial(t, "tcp", s.client, s.sibling, s.sibling.Addrs[0])
 	c.awaitOffload(t, s.a)
+	rig.Must(t, s.a.Conn.SetFlooding(s.client.Port, false)) // as the agent does
 	rig.Must(t, Cleanup(t.Context(), s.a.config))
 	c.requireOrdinary(t, s.a)
 	objects, err := nft.Objects(s.a.NS)
@@ -275,7 +276,11 @@ func (s cluster) testCleanup(t *testing.T) {
 	}
 	entries, err := s.a.Conn.FDB(0)
 	rig.Must(t, err)
-	require.False(t, slices.ContainsFunc(entries, isSticky))
+	entries = slices.DeleteFunc(entries, func(e netlink.Neigh) bool { return !isSticky(e) })
+	require.NotEmpty(t, entries, "a port without flooding needs its entry")
+	for _, e := range entries {
+		require.Equal(t, s.client.Port.Attrs().Index, e.LinkIndex)
+	}
 }
 
 func TestGuestChanges(t *testing.T) {
