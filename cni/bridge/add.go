@@ -2,10 +2,12 @@ package bridge
 
 import (
 	"context"
+	"errors"
 
 	"github.com/cnikit/cnikit/cni"
 	"github.com/cnikit/cnikit/cni/internal/pair"
 	"github.com/cnikit/cnikit/cni/netif"
+	"github.com/cnikit/cnikit/internal/kernel/neighbor"
 )
 
 func add(ctx context.Context, r *cni.Request[Config]) (*cni.Result, error) {
@@ -99,6 +101,10 @@ func (a *attachment) connectFirst(ctx context.Context) error {
 // configureAndStart configures the container's side, then sets the link up. The container's
 // settings disappear with the link.
 func (a *attachment) configureAndStart(ctx context.Context) error {
+	if err := a.protect(); err != nil {
+		return err
+	}
+
 	if a.config.DisableContainerInterface {
 		if err := a.AddRules(ctx); err != nil {
 			return err
@@ -134,6 +140,24 @@ func (a *attachment) configureAndStart(ctx context.Context) error {
 		return nil
 	}
 	return a.setPort(true) // enable hairpin mode
+}
+
+// protect keeps the container and its neighbors from taking each other's traffic, if a node agent guards the network.
+// A ready file is the sign of an agent, which spares a standalone plugin the look at nftables.
+func (a *attachment) protect() error {
+	if a.config.ReadyFile == "" {
+		return nil
+	}
+
+	err := neighbor.Protect(a.Owner.Network, neighbor.Port{
+		Name: a.Host.Name(), Index: a.Host.Index(), Bridge: a.bridge.Index(),
+		MAC: a.MAC, Addresses: pair.Hosts(a.Layout.Addresses()),
+	})
+	if errors.Is(err, neighbor.ErrMACInUse) { // as while a runtime replaces a sandbox with a fixed MAC address
+		a.Log.Warn("the container gets no unicast frames until its MAC address is free", "error", err)
+		return nil
+	}
+	return err
 }
 
 // announce waits until the link passes packets and answers for its addresses, and the

@@ -109,7 +109,8 @@ type Config struct {
 	// JSON object with "ready" (a boolean) and, while that is false, "reason" (a text);
 	// other keys are ignored. The path is absolute and under /run, which a reboot empties.
 	// The agent replaces the whole file (rename) and leaves it when it exits; a missing file
-	// is not an error. Only STATUS reads it. Default: none.
+	// is not an error. Only STATUS reads it. With this key, ADD also protects the container from its
+	// neighbors if the agent guards the network; see package cni/repair. Default: none.
 	ReadyFile string `json:"readyFile"`
 
 	// TunnelDevice is the interface of the node through which containers reach other nodes.

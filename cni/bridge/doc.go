@@ -21,6 +21,10 @@
 // The new addresses are then announced to the bridge, so that neighbors update their entries. With IPv6, hairpin mode
 // begins after that: the container would log its own announcement as an address conflict.
 //
+// If the configuration has a readyFile, and a node agent with package cni/repair guards the network, ADD also binds the
+// container's MAC address and IPs to its port, and turns unicast flooding off there. Without such an agent, the
+// containers on a bridge can take each other's traffic, as with the reference plugin.
+//
 // A failed ADD undoes all its changes, and removes the bridge if no ADD has succeeded on it before. There are three
 // exceptions. Forwarding stays enabled, because the whole node shares it. The settings that depended on an address that
 // forceAddress replaced are lost, see [Config.ForceAddress]. Gateway addresses on an existing bridge stay if several

@@ -12,6 +12,7 @@ import (
 	"github.com/cnikit/cnikit/cni/bridge"
 	"github.com/cnikit/cnikit/cni/netif"
 	"github.com/cnikit/cnikit/internal/codes"
+	"github.com/cnikit/cnikit/internal/kernel/neighbor"
 	"github.com/cnikit/cnikit/internal/kernel/nl"
 	"github.com/cnikit/cnikit/reconcile"
 )
@@ -284,11 +285,7 @@ func restoreLinkLocal(host *netif.Namespace, name string, gateways []netip.Prefi
 		return err
 	}
 
-	mac := link.MAC // for a modified EUI-64; see RFC 4291, appendix A
-	addr := netip.AddrFrom16([16]byte{
-		0: 0xfe, 1: 0x80, 8: mac[0] ^ 2, 9: mac[1], 10: mac[2], 11: 0xff, 12: 0xfe, 13: mac[3], 14: mac[4], 15: mac[5],
-	})
-	return host.On(link).AddAddresses(netip.PrefixFrom(addr, 64))
+	return host.On(link).AddAddresses(netip.PrefixFrom(neighbor.MAC(link.MAC).LinkLocal(), 64))
 }
 
 // restorePorts adds pod links to the bridge again, and announces the gateways.

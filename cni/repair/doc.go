@@ -6,6 +6,7 @@
 //   - restores the bridge of [github.com/cnikit/cnikit/cni/bridge], with its gateway addresses, routes, forwarding,
 //     modes and ports;
 //   - turns on that bridge's options nf_call_iptables and nf_call_ip6tables, which Services need;
+//   - keeps the pods on the bridge from taking each other's traffic, see below;
 //   - restores the host-side links of [github.com/cnikit/cnikit/cni/ptp] pods, with their gateway addresses, routes and
 //     forwarding, and makes those of earlier releases answer ARP as new ones do, see [netif.Interface.AnswerARP];
 //   - keeps an unreachable route for each Pod CIDR, see below;
@@ -14,7 +15,7 @@
 //
 // It does not change the other settings of other plugins, a bridge of another program, or the link of an unfinished
 // ADD. It does not store anything: the conflist, the leases and the pods' namespaces have the facts after a restart.
-// For the reference bridge plugin, it only changes the MTU and warns about faults.
+// For the reference bridge plugin, it only changes the MTU, protects the pods' ports and warns about faults.
 //
 // To restore a lost ptp route after a restart, it takes the pod IP from the leases of cnikit-ipam or host-local.
 // Without a lease it takes the pod's only address of that family in the node's ranges, and warns if there are several,
@@ -23,6 +24,16 @@
 // Add the targets of a [Keeper] to an engine, and run [Keeper.Watch] beside it. Call [Keeper.SetPodCIDRs] when the Pod
 // CIDRs of the node are known or change, and write the conflist once [Keeper.Essential] has converged. Then pass the
 // conflist to [Keeper.SetConflist]. When you uninstall the network, call [Keeper.Cleanup].
+//
+// # Neighbors on a bridge
+//
+// The keeper pins each pod's MAC addresses to its port, and stops the bridge from flooding unicast frames to it. Its
+// nftables table "bridge cnikit_neighbors_NETWORK" drops a pod's claims to the addresses of the gateway and of other
+// pods. While that table exists, the bridge plugin protects a new pod itself, if its configuration has a readyFile. The
+// [reference] has the rules and their limits.
+//
+// A port is a pod's if it has an owner's alias, or leads to a namespace with a leased IP. If the conflist has another
+// project's plugin, a name that begins with "veth" also counts. All other ports stay as they are.
 //
 // # Unreachable routes
 //
@@ -34,4 +45,6 @@
 // the same Pod CIDR wins, such as the bridge's, even over a leftover. A Pod CIDR gets no such route while it overlaps
 // another network on one of the host's links, or contains the host's gateway, because the host would lose its neighbors
 // there. Nor does it get one if the bridge is not the pods' gateway.
+//
+// [reference]: https://github.com/cnikit/cnikit/blob/main/docs/reference/plugins.md#neighbors-on-a-bridge
 package repair

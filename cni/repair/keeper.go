@@ -15,8 +15,10 @@ import (
 	"github.com/cnikit/cnikit/cni/netif"
 	"github.com/cnikit/cnikit/internal/codes"
 	"github.com/cnikit/cnikit/internal/inet"
+	"github.com/cnikit/cnikit/internal/kernel/neighbor"
 	"github.com/cnikit/cnikit/internal/kernel/nl"
 	"github.com/cnikit/cnikit/internal/opaque"
+	"github.com/cnikit/cnikit/internal/wait"
 	"github.com/cnikit/cnikit/reconcile"
 )
 
@@ -44,6 +46,7 @@ type Keeper struct {
 	routed   *routedPods
 
 	unreachable *unreachableRoutes
+	neighbors   *neighbors
 
 	setting sync.Mutex                // keeps the targets at the same conflist
 	plugins []plugin                  // of the conflist
@@ -61,12 +64,13 @@ func NewKeeper(c Config) *Keeper {
 	k.podMTU = newPodMTU(mtuStore{c.Bridge, c.Network, &k.marksPorts, k.namePods})
 	k.routed = newRoutedPods(c.Network)
 	k.unreachable = newUnreachableRoutes(c.Network)
+	k.neighbors = newNeighbors(c)
 	return k
 }
 
 // Targets returns all targets for an engine, including [Keeper.Essential]. Their phase is 8.
 func (k *Keeper) Targets() []reconcile.Target {
-	return []reconcile.Target{k.gateways, k.bridge, k.podMTU, k.routed, k.unreachable}
+	return []reconcile.Target{k.gateways, k.bridge, k.podMTU, k.routed, k.unreachable, k.neighbors}
 }
 
 // Essential returns the target that removes the gateways of former Pod CIDRs from the bridge. The plugin refuses pods
@@ -107,6 +111,9 @@ func (k *Keeper) SetConflist(conflist []byte, podCIDRs []netip.Prefix) {
 	if k.routed.want(addrs) && k.trigger != nil {
 		k.trigger(k.routed)
 	}
+	if k.neighbors.want(addrs) && k.trigger != nil {
+		k.trigger(k.neighbors)
+	}
 }
 
 // wantBridge sets the bridge's desired state. The caller holds k.setting.
@@ -124,8 +131,9 @@ func (k *Keeper) wantUnreachable() {
 	}
 }
 
-// Cleanup removes the network's unreachable routes, which are all that a keeper adds to the state of the plugins. Call
-// it when you uninstall the network, after the engine has stopped. It returns nil if there are none.
+// Cleanup removes the network's unreachable routes and the protections of its bridge ports, which are all that a
+// keeper adds to the state of the plugins. Call it when you uninstall the network, after the engine has stopped. It
+// returns nil if there are none.
 func (k *Keeper) Cleanup(ctx context.Context) error {
 	if err := ctx.Err(); err != nil {
 		return err
@@ -134,12 +142,18 @@ func (k *Keeper) Cleanup(ctx context.Context) error {
 	if err := k.unreachable.converge(nil); err != nil {
 		return fmt.Errorf("remove unreachable routes: %w", err)
 	}
-	return nil
+	return neighbor.Remove(k.config.Network)
 }
 
-// Watch triggers the targets after changes of the node's interfaces and routes. It returns nil when ctx ends. trigger
-// is [reconcile.Engine.Trigger].
+// Watch triggers the targets after changes of the node's interfaces, routes and rules. It returns nil when ctx ends.
+// trigger is [reconcile.Engine.Trigger].
 func (k *Keeper) Watch(ctx context.Context, trigger func(...reconcile.Target)) error {
+	return wait.Together(ctx,
+		func(ctx context.Context) error { return k.watchInterfaces(ctx, trigger) },
+		func(ctx context.Context) error { return k.neighbors.watch(ctx, func() { trigger(k.neighbors) }) })
+}
+
+func (k *Keeper) watchInterfaces(ctx context.Context, trigger func(...reconcile.Target)) error {
 	host, err := netif.Current()
 	if err != nil {
 		return fmt.Errorf("watch interfaces: %w", err)
@@ -207,9 +221,10 @@ func (k *Keeper) affectsBridge(ctx context.Context, host *netif.Namespace, event
 }
 
 // Findings returns the faults that cut off pods and that the keeper does not repair: on a bridge of another program,
-// and a lost route to a pod whose address is ambiguous.
+// and a lost route to a pod whose address is ambiguous. It also names the pods that claim the addresses of others, and
+// a kernel that cannot stop them.
 func (k *Keeper) Findings(ctx context.Context) reconcile.Findings {
-	return append(k.bridgeFindings(ctx), k.routed.findings()...)
+	return slices.Concat(k.bridgeFindings(ctx), k.routed.findings(), k.neighbors.findings(k.PodNames))
 }
 
 // Warnings returns [Keeper.Findings] as text.

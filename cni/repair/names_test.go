@@ -17,5 +17,7 @@ func TestTargetNames(t *testing.T) {
 	for i, target := range targets {
 		names[i] = target.Name()
 	}
-	require.Equal(t, []string{"bridge addresses", "bridge", "MTU of pods", "links of pods", "unreachable routes"}, names)
+	require.Equal(t, []string{
+		"bridge addresses", "bridge", "MTU of pods", "links of pods", "unreachable routes", "bridge ports",
+	}, names)
 }

@@ -5,6 +5,7 @@ import (
 	"encoding/json"
 	"net"
 	"net/netip"
+	"os"
 	"os/exec"
 	"strings"
 	"syscall"
@@ -48,6 +49,7 @@ type node struct {
 type pod struct {
 	*rig.Host
 	id, port string
+	socket   *os.File // see socketOf
 }
 
 // onNode runs a test in a process with its own namespaces, once for each kind of plugin.
@@ -127,7 +129,11 @@ func (n *node) withKeys(keys string) {
 // keep starts a new keeper, and returns after its first repairs.
 func (n *node) keep() (stop func()) {
 	n.t.Helper()
-	keeper := repair.NewKeeper(repair.Config{Network: "pods", Bridge: n.network.Bridge})
+	return n.start(repair.NewKeeper(repair.Config{Network: "pods", Bridge: n.network.Bridge}))
+}
+
+func (n *node) start(keeper *repair.Keeper) (stop func()) {
+	n.t.Helper()
 	keeper.SetConflist(n.conflist, n.podCIDRs)
 	engine, err := reconcile.New(reconcile.Options{Targets: keeper.Targets(), Resync: -1, Timeout: rig.Patience})
 	require.NoError(n.t, err)

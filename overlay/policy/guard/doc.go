@@ -7,7 +7,7 @@
 //
 // A restricted bridge port also drops ARP and neighbor advertisements for other addresses, router advertisements,
 // redirects, VLAN-tagged frames, and protocols other than IP and ARP. It allows any source in fe80::/64, duplicate
-// address detection and MLD. It does not check MAC addresses; the "macspoofchk" key of cni/bridge does.
+// address detection and MLD. Package cni/repair protects the MAC and link-local addresses of its neighbors.
 //
 // The rules count the packets that they refuse, and [Guard.Spoofing] names the links that send them.
 package guard

@@ -1,0 +1,14 @@
+//go:build !linux
+
+package repair
+
+import (
+	"context"
+	"errors"
+)
+
+type podPort struct{}
+
+func (neighborStore) withChanges(context.Context, func([]change) error) error {
+	return errors.ErrUnsupported
+}
