@@ -166,7 +166,7 @@ func (r removal) handBack(ctx context.Context) error {
 		return ctx.Err()
 	}
 
-	err := errors.Join(c.HandBack(ctx), r.removeBackend(ctx), r.removeUnreachableRoutes(ctx),
+	err := errors.Join(c.HandBack(ctx), r.removeBackend(ctx), r.removeRepairs(ctx),
 		host.RemoveFile(ctx, r.StatusFile), web.RemoveDeadSocket(r.socket), r.removeState(ctx))
 	links, listErr := host.Links()
 	if err := errors.Join(err, listErr); err != nil {

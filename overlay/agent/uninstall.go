@@ -171,7 +171,7 @@ func (r removal) remove(ctx context.Context) error {
 		return errors.Join(err, late, r.files.PutBack())
 	}
 
-	err = errors.Join(err, r.removeUnreachableRoutes(ctx), r.removeRules(ctx, bridgeErr == nil), r.removeState(ctx))
+	err = errors.Join(err, r.removeRepairs(ctx), r.removeRules(ctx, bridgeErr == nil), r.removeState(ctx))
 	switch {
 	case r.Executables.Dir == "":
 		return err
@@ -218,8 +218,8 @@ func (r removal) removeBridge(ctx context.Context) error {
 	return bridge.Cleanup(ctx, r.Conflist.Bridge)
 }
 
-// removeUnreachableRoutes removes the routes that refuse packets for deleted pods.
-func (r removal) removeUnreachableRoutes(ctx context.Context) error {
+// removeRepairs removes what package repair adds: the unreachable routes, and the protections of the bridge's ports.
+func (r removal) removeRepairs(ctx context.Context) error {
 	return repair.NewKeeper(repair.Config{Network: r.Network}).Cleanup(ctx)
 }
 
