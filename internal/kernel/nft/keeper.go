@@ -13,6 +13,7 @@ type Keeper struct {
 	netNS  string
 	family byte
 	name   string
+	trusts bool
 
 	mu      sync.Mutex              // orders the calls of Do, and the end of Watch
 	watcher atomic.Pointer[watcher] // nil unless Watch runs
@@ -23,6 +24,9 @@ type Keeper struct {
 func NewKeeper(netNS string, family byte, name string) *Keeper {
 	return &Keeper{netNS: netNS, family: family, name: name}
 }
+
+// TrustSignatures makes the watchers that share a poller skip the signed commits of this table. Call it before Watch.
+func (k *Keeper) TrustSignatures() { k.trusts = true }
 
 // Do calls fn with the table, inside its namespace, one call at a time. Watch does not report the commits of this Conn.
 func (k *Keeper) Do(fn func(*Conn) error) error {

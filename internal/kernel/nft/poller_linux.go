@@ -22,8 +22,9 @@ type Poller struct {
 	ns   uint64  // inode of the network namespace
 	own  commits // of all its watchers
 
-	mu       sync.Mutex
-	watchers map[*watcher]chan struct{}
+	mu         sync.Mutex
+	watchers   map[*watcher]chan struct{}
+	generation uint32 // at the last poll
 }
 
 type pollerKey struct{}
@@ -60,16 +61,27 @@ func (p *Poller) Run(ctx context.Context) error {
 	defer p.conn.Close()
 
 	for wait.Tick(ctx, pollInterval) {
-		generation, err := p.conn.Generation()
-		p.mu.Lock()
-		for w, behind := range p.watchers {
-			if err != nil || !w.hasSeen(generation) {
-				wait.Notify(behind)
-			}
-		}
-		p.mu.Unlock()
+		p.poll()
 	}
 	return nil
+}
+
+// poll wakes the watchers that are behind.
+func (p *Poller) poll() {
+	generation, err := p.conn.Generation()
+
+	p.mu.Lock()
+	defer p.mu.Unlock()
+
+	if err == nil {
+		p.noteSigned(p.generation, generation)
+		p.generation = generation
+	}
+	for w, behind := range p.watchers {
+		if err != nil || !w.hasSeen(generation) {
+			wait.Notify(behind)
+		}
+	}
 }
 
 // add returns the channel that wakes a watcher.
@@ -102,6 +114,12 @@ func (c *commits) add(generation uint32, by *watcher) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	c.last[uint8(generation)] = commit{generation, by}
+}
+
+func (c *commits) has(generation uint32) bool {
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	return c.last[uint8(generation)].generation == generation
 }
 
 // harmless reports whether a generation is known to come from w itself, or from a change of another table.

@@ -32,6 +32,7 @@ type watcher struct {
 	ns     uint64 // inode of the network namespace
 	seed   maphash.Seed
 	own    *commits // shared with the other watchers of a [Poller]
+	trusts bool     // see [Keeper.TrustSignatures]
 
 	mu              sync.Mutex
 	knownGeneration uint32 // the last generation that needs no further read
@@ -63,7 +64,7 @@ func (k *Keeper) Watch(ctx context.Context, changed func()) error {
 
 	next := func() bool { return wait.Tick(ctx, pollInterval) }
 	if p, ok := ctx.Value(pollerKey{}).(*Poller); ok && p.ns == w.ns {
-		w.own = &p.own
+		w.own, w.trusts = &p.own, k.trusts
 		behind := p.add(w)
 		defer p.remove(w)
 		next = func() bool {
