@@ -41,6 +41,7 @@ type neighbors struct {
 
 	addrs       atomic.Pointer[addressing] // nil before the first conflist
 	unsupported atomic.Pointer[error]      // why the kernel refuses the table
+	outdated    atomic.Bool                // the table may have changed, other than by the elements of new pods
 	unsettled   atomic.Bool                // a port may be a pod whose IPs are still to come
 
 	mu      sync.Mutex
@@ -49,8 +50,9 @@ type neighbors struct {
 
 	// Only the store uses these.
 	ports     map[int]*podPort // by index
-	rulesFor  *addressing      // with which the rules were last in force
-	checkedAt time.Time        // of the last look at all ports
+	cache     tableCache
+	rulesFor  *addressing // with which the rules were last in force
+	checkedAt time.Time   // of the last look at all ports
 }
 
 // An exposure describes the missing protections; it is zero without any.
@@ -63,6 +65,7 @@ func newNeighbors(c Config) *neighbors {
 	n := &neighbors{
 		config: c, table: nft.NewKeeper("", bridgeFamily, neighbor.TableName(c.Network)), changed: map[int]bool{},
 	}
+	n.table.TrustSignatures()
 	n.Table = reconcile.NewTable("bridge ports", neighborStore{n}, reconcile.TableOptions[string, exposure]{
 		Phase:    phase,
 		Expected: func(_, observed exposure) bool { return !observed.damaged },
@@ -97,8 +100,13 @@ func (n *neighbors) watch(ctx context.Context, trigger func()) error {
 		})
 	}
 
+	tableChanged := func() {
+		n.outdated.Store(true)
+		wait.Notify(pending)
+	}
+
 	err := wait.Together(ctx, watchLinks,
-		func(ctx context.Context) error { return n.table.Watch(ctx, func() { wait.Notify(pending) }) },
+		func(ctx context.Context) error { return n.table.Watch(ctx, tableChanged) },
 		func(ctx context.Context) error { return n.triggerAfter(ctx, pending, trigger) })
 	if err != nil {
 		return fmt.Errorf("watch the ports of %s: %w", n.config.Bridge, err)
@@ -112,6 +120,11 @@ func (n *neighbors) note(events []nl.Event) (matters bool) {
 	defer n.mu.Unlock()
 
 	for _, e := range events {
+		linkDeleted := e.Kind == nl.LinkEvent && e.Gone
+		if linkDeleted || e.Kind == nl.Overflow { // the table may have the elements of a pod that we never saw
+			n.outdated.Store(true)
+		}
+
 		name, watched := n.watched[e.Link]
 		ofBridge := watched && name == ""
 		switch {

@@ -6,6 +6,7 @@ import (
 	"maps"
 	"net/netip"
 	"slices"
+	"time"
 
 	"github.com/cnikit/cnikit/internal/kernel/neighbor"
 	"github.com/cnikit/cnikit/internal/kernel/nft"
@@ -46,25 +47,79 @@ func (s neighborStore) withTable(ctx context.Context, conn *nft.Conn, do func([]
 
 	addrs := s.addrs.Load()
 	table := neighbor.NewTable(conn, addrs.ranges())
+	outdated := s.outdated.Swap(false)
+	if !outdated && s.rulesFor == addrs && time.Since(s.cache.readAt) < recheckAfter {
+		if err := s.withCache(ctx, table, do); !errors.Is(err, errNotCached) {
+			return err
+		}
+	}
+	return s.withContent(ctx, table, addrs, do)
+}
+
+// A tableCache spares a pod's start the reading of the whole table.
+type tableCache struct {
+	content neighbor.Content // it may lack the elements that plugins have added since
+	readAt  time.Time        // zero: the cache is invalid
+}
+
+var errNotCached = errors.New("only the table has the IPs of a new pod")
+
+// withCache is withTable for a table whose rules are in force. It reads only the elements that the cache lacks.
+func (s neighborStore) withCache(ctx context.Context, table *neighbor.Table, do func([]change) error) error {
+	have := s.cache.content
+	return s.withPorts(ctx, have.Owners(), func(b *bridgeLook) error {
+		for _, p := range b.pods {
+			if !p.leased && p.link.Group == neighbor.Group && b.recorded[p.link.Name] == nil {
+				return errNotCached
+			}
+		}
+
+		want := b.content()
+		if err := table.Confirm(have, want); err != nil {
+			return err
+		}
+		return do(slices.Concat(s.elementChanges(table, have, want), b.groupChanges(), b.changes))
+	})
+}
+
+// withContent is withTable with a fresh reading of the table. That precedes the look at the links, so that the link of
+// each element that a plugin has added is found.
+func (s neighborStore) withContent(
+	ctx context.Context, table *neighbor.Table, addrs *addressing, do func([]change) error,
+) error {
+	s.cache = tableCache{}
 	rules, err := s.ruleChanges(table, addrs)
 	if err != nil {
 		return err
 	}
-
-	// The table is read before the links, so that the link of each element that a plugin has added is found.
 	have, err := table.Read()
 	if err != nil {
 		return err
 	}
+	if len(rules) == 0 {
+		s.cache = tableCache{content: have, readAt: time.Now()}
+	}
 
 	return s.withPorts(ctx, have.Owners(), func(b *bridgeLook) error {
-		var elements []change
-		if want := b.content(); !maps.Equal(have, want) {
-			update := func() error { return table.Update(have, want) }
-			elements = []change{{exposure{text: "the table " + conn.Name + " has outdated addresses"}, update}}
-		}
-		return do(slices.Concat(rules, elements, b.groupChanges(), b.changes))
+		return do(slices.Concat(rules, s.elementChanges(table, have, b.content()), b.groupChanges(), b.changes))
 	})
+}
+
+// elementChanges returns the change that writes the elements, unless the table has them.
+func (s neighborStore) elementChanges(table *neighbor.Table, have, want neighbor.Content) []change {
+	if maps.Equal(have, want) {
+		return nil
+	}
+
+	update := func() error {
+		err := table.Update(have, want)
+		s.cache.content = want
+		if err != nil {
+			s.cache = tableCache{}
+		}
+		return err
+	}
+	return []change{{exposure{text: "the table " + table.Conn.Name + " has outdated addresses"}, update}}
 }
 
 // ruleChanges returns the change that writes the rules, unless they are in force.

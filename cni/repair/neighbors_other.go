@@ -7,7 +7,10 @@ import (
 	"errors"
 )
 
-type podPort struct{}
+type (
+	podPort    struct{}
+	tableCache struct{}
+)
 
 func (neighborStore) withChanges(context.Context, func([]change) error) error {
 	return errors.ErrUnsupported

@@ -1,6 +1,7 @@
 package repair
 
 import (
+	"bytes"
 	"errors"
 	"fmt"
 	"slices"
@@ -28,7 +29,7 @@ func (b *bridgeLook) checkPorts() error {
 		return nil
 	}
 
-	entries, err := neighbor.Entries(b.conn, b.bridge)
+	entries, err := b.entriesFor(pods)
 	if err != nil {
 		return err
 	}
@@ -63,6 +64,19 @@ func (b *bridgeLook) checkPorts() error {
 
 	b.stopFlooding(flooded)
 	return nil
+}
+
+// entriesFor returns the forwarding entries that the check of these pods needs. For a single new pod whose plugin has
+// pinned its address, those of its port are enough.
+func (b *bridgeLook) entriesFor(pods []*podPort) ([]neighbor.Entry, error) {
+	if len(pods) == 1 && len(b.vlanPorts) == 0 {
+		entries, _ := neighbor.PortEntries(b.conn, b.bridge, pods[0].link.Index) // the pod may have been deleted
+		isPin := func(e neighbor.Entry) bool { return e.Sticky && bytes.Equal(e.MAC[:], pods[0].end.MAC) }
+		if slices.ContainsFunc(entries, isPin) {
+			return entries, nil
+		}
+	}
+	return neighbor.Entries(b.conn, b.bridge)
 }
 
 // pinnedMACs returns the addresses of a port that do not age.

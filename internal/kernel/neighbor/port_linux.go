@@ -43,7 +43,7 @@ func Protect(network string, p Port) error {
 			own = append(own, p.MAC.LinkLocal())
 		}
 		if err := t.add(p.Name, own); err != nil {
-			return err
+			return fmt.Errorf("restrict %s to its addresses: %w", p.Name, err)
 		}
 		if err := conn.SetGroup(link, Group); err != nil {
 			return err
@@ -89,9 +89,9 @@ func release(conn *nl.Conn, name string) error {
 		return err
 	}
 
-	entries, err := Entries(conn, link.Attrs().MasterIndex)
+	entries, err := PortEntries(conn, link.Attrs().MasterIndex, link.Attrs().Index)
 	for _, e := range entries {
-		if e.Port == link.Attrs().Index && e.Static {
+		if e.Static {
 			err = errors.Join(err, conn.DelFDB(e.request()))
 		}
 	}
@@ -129,12 +129,25 @@ func (e Entry) request() *netlink.Neigh {
 }
 
 // Entries returns the forwarding entries of a bridge. It may miss some while others change.
-func Entries(conn *nl.Conn, bridge int) (entries []Entry, _ error) {
+func Entries(conn *nl.Conn, bridge int) ([]Entry, error) {
 	all, err := conn.BridgeFDB(bridge)
-	if err != nil && !errors.Is(err, nl.ErrPartial) {
-		return nil, err
-	}
+	return entriesOf(bridge, all), unlessPartial(err)
+}
 
+// PortEntries is [Entries] for one port.
+func PortEntries(conn *nl.Conn, bridge, port int) ([]Entry, error) {
+	all, err := conn.FDB(port)
+	return entriesOf(bridge, all), unlessPartial(err)
+}
+
+func unlessPartial(err error) error {
+	if errors.Is(err, nl.ErrPartial) {
+		return nil
+	}
+	return err
+}
+
+func entriesOf(bridge int, all []netlink.Neigh) (entries []Entry) {
 	for _, n := range all {
 		if n.MasterIndex != bridge || len(n.HardwareAddr) != len(MAC{}) { // an entry of the port's own driver
 			continue
@@ -144,7 +157,7 @@ func Entries(conn *nl.Conn, bridge int) (entries []Entry, _ error) {
 			Static: n.State&netlink.NUD_NOARP != 0, Sticky: n.Flags&netlink.NTF_STICKY != 0,
 		})
 	}
-	return entries, nil
+	return entries
 }
 
 // Pin binds a MAC address to a port, in all its VLANs. It fails with [ErrMACInUse] instead of taking the address from

@@ -66,6 +66,7 @@ func (c claim) takenSet() string { return c.name + "_taken" }
 func (t *Table) layOut(ranges []netip.Prefix) {
 	t.Needs = "the family bridge of nf_tables, and the modules nft_meta_bridge and nft_counter"
 	t.Sets[portSet] = nft.Set{Type: nft.SetType{}.Of(nft.InLink)}
+	t.Sets[nft.SignatureSet] = nft.Signatures()
 	t.Sets[refusedSet] = nft.Set{Type: nft.SetType{Timeout: refusedTime, Size: maxRefused}.Of(nft.InLink)}
 
 	// These are separate rules, because a rule stops early if the set is full.

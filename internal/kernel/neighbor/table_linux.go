@@ -3,7 +3,6 @@ package neighbor
 import (
 	"bytes"
 	"errors"
-	"fmt"
 	"maps"
 	"net/netip"
 	"slices"
@@ -23,6 +22,14 @@ func NewTable(conn *nft.Conn, ranges []netip.Prefix) *Table {
 	t := &Table{ruleset.New(conn)}
 	t.layOut(ranges)
 	return t
+}
+
+// InForce reports whether the table has its rules, and the one set that no rule needs.
+func (t *Table) InForce() (bool, error) {
+	if inForce, err := t.Table.InForce(); !inForce || err != nil {
+		return false, err
+	}
+	return t.Conn.HasSet(nft.SignatureSet)
 }
 
 // withTable calls do with a table that has no layout. A kernel without nftables has no table, which is not an error.
@@ -133,23 +140,41 @@ func (t *Table) Read() (Content, error) {
 	return content, nil
 }
 
+// Confirm adds to have the elements of want that the table has by now. It reads no others.
+func (t *Table) Confirm(have, want Content) error {
+	for e := range want {
+		if have[e] {
+			continue
+		}
+
+		found, err := t.Conn.Find(e.set, []byte(e.key))
+		if err != nil {
+			return err
+		}
+		if len(found) > 0 {
+			have[e] = true
+		}
+	}
+	return nil
+}
+
 // Update writes the difference between two contents. If that takes several transactions, none leaves a pod without its
 // own addresses.
 func (t *Table) Update(have, want Content) error {
 	restricting, allowing := setNames()
-	out := have.without(want, slices.Concat(restricting, allowing))
-	in := want.without(have, slices.Concat(allowing, restricting))
+	if err := t.write((*nft.Batch).AddElements, want.without(have, slices.Concat(allowing, restricting))); err != nil {
+		return err
+	}
+	return t.write((*nft.Batch).DeleteElements, have.without(want, slices.Concat(restricting, allowing)))
+}
 
-	for _, step := range []struct {
-		elements []ruleset.Element
-		change   func(*nft.Batch, string, ...nft.Element)
-	}{{in, (*nft.Batch).AddElements}, {out, (*nft.Batch).DeleteElements}} {
-		for chunk := range slices.Chunk(step.elements, ruleset.MaxElements) {
-			b := t.Conn.Batch()
-			ruleset.Queue(chunk, func(set string, elements ...nft.Element) { step.change(b, set, elements...) })
-			if err := b.Commit(); err != nil {
-				return err
-			}
+// write adds or deletes elements, in their order.
+func (t *Table) write(change func(*nft.Batch, string, ...nft.Element), elements []ruleset.Element) error {
+	for chunk := range slices.Chunk(elements, ruleset.MaxElements) {
+		b := t.Conn.Batch()
+		ruleset.Queue(chunk, func(set string, elements ...nft.Element) { change(b, set, elements...) })
+		if err := b.Commit(); err != nil {
+			return err
 		}
 	}
 	return nil
@@ -167,22 +192,30 @@ func (c Content) without(other Content, sets []string) (rest []ruleset.Element) 
 	return rest
 }
 
-// add restricts a new port. Usually it deletes nothing, so that closing the socket does not wait for the kernel.
+// add restricts a new port. Usually it deletes nothing, so that closing the socket does not wait for the kernel. It
+// signs the additions, so that the agent need not read its tables for each new pod.
 func (t *Table) add(port string, own []netip.Addr) error {
+	earlier, err := t.readPort(port)
+	if err != nil {
+		return err
+	}
+
 	want := Content{}
 	want.Restrict(port, own)
+	b := t.Conn.Batch()
+	ruleset.Queue(want.without(nil, slices.Concat(setNames())), b.AddElements)
+	if err := b.Sign(); err != nil {
+		return err
+	}
 
-	outdated, err := t.readPort(port)
+	err = b.Commit()
 	if err == nil {
-		maps.DeleteFunc(outdated, func(e element, _ bool) bool { return want[e] })
-		err = t.Update(outdated, want)
+		err = t.write((*nft.Batch).DeleteElements, earlier.without(want, slices.Concat(setNames())))
 	}
-
-	// ENOENT means that the agent has removed the outdated elements first, or has to restore the table after a flush.
-	if err != nil && !errors.Is(err, unix.ENOENT) {
-		return fmt.Errorf("restrict %s to its addresses: %w", port, err)
+	if errors.Is(err, unix.ENOENT) { // the agent has deleted them first, or has to restore the table after a flush
+		return nil
 	}
-	return nil
+	return err
 }
 
 // readPort returns the addresses that an earlier port of this name could claim.
