@@ -61,8 +61,8 @@
 //
 // CHECK verifies the container's interface, addresses and routes, the port, the bridge, its gateway addresses and the
 // firewall rules, and calls the IPAM plugin. MAC addresses may have changed, unless macspoofchk has cut the container
-// off for it. STATUS calls the IPAM plugin, and returns code 50 when the bridge or the kernel would make every ADD fail;
-// the [reference] lists the causes.
+// off for it. STATUS calls the IPAM plugin, and returns code 50 when the bridge or the kernel would make every ADD
+// fail; the [reference] lists the causes.
 //
 // If a node agent maintains the connections to other nodes, STATUS can include its state. With [Config.ReadyFile] it
 // returns code 50 while the agent has not reported since the node started, or reports that it is not ready, with the
@@ -102,8 +102,8 @@
 //
 // After you add a range, running containers reach it by their default route, and ipMasq masquerades that traffic. After
 // you remove one, its gateway stays until forceAddress or an agent removes it. ADD warns about it, and fails if it has
-// to add a gateway next to it. A further address in the subnet of a gateway that the bridge has, as for a service of the
-// host, is no conflict.
+// to add a gateway next to it. A further address in the subnet of a gateway that the bridge has, as for a service of
+// the host, is no conflict.
 //
 // [reference]: https://github.com/cnikit/cnikit/blob/main/docs/reference/plugins.md
 package bridge

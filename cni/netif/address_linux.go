@@ -43,8 +43,9 @@ func (i Interface) AddAddressesWith(o AddressOptions, addrs ...netip.Prefix) err
 // the changes. If SetGateways fails, the addresses are unchanged.
 //
 // An IPv4 gateway conflicts with every other IPv4 address, and an IPv6 gateway with an address whose subnet overlaps.
-// force removes such an address. Without force it is an error of type [*AddressConflict], if the gateway has to be added.
-// Addresses of link scope never conflict, nor do those in the subnet of a gateway that the interface already has.
+// force removes such an address. Without force it is an error of type [*AddressConflict], if the gateway has to be
+// added. Addresses of link scope never conflict, nor do those in the subnet of a gateway that the interface already
+// has.
 func (i Interface) SetGateways(gateways []netip.Prefix, force bool) (AddressChange, error) {
 	link, change, err := i.planGateways(gateways, force)
 	if err != nil || change.Empty() {

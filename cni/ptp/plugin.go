@@ -54,8 +54,8 @@ type Config struct {
 	// must exist and be up. Default: none.
 	TunnelDevice string `json:"tunnelDevice"`
 
-	// AddNeedsReady makes ADD check ReadyFile and TunnelDevice, too, and fail with code 11. Both ADD and STATUS then refuse
-	// an outdated configuration, as in package bridge. Default: false.
+	// AddNeedsReady makes ADD check ReadyFile and TunnelDevice, too, and fail with code 11. Both ADD and STATUS then
+	// refuse an outdated configuration, as in package bridge. Default: false.
 	AddNeedsReady bool `json:"addNeedsReady"`
 }
 

@@ -37,14 +37,14 @@
 //
 // # Unreachable routes
 //
-// ptp routes only the IPs of running pods, and a bridge does not exist before the node's first pod. Packets for a deleted
-// pod would follow the node's default route, outside the tunnel and unmasqueraded, and loop if the router knows the Pod
-// CIDR. With an unreachable route, their senders get an ICMP error instead.
+// ptp routes only the IPs of running pods, and a bridge does not exist before the node's first pod. Packets for a
+// deleted pod would follow the node's default route, outside the tunnel and unmasqueraded, and loop if the router knows
+// the Pod CIDR. With an unreachable route, their senders get an ICMP error instead.
 //
-// The routes have the protocol 157, and a metric above 2^30 that depends on the network's name. So any ordinary route to
-// the same Pod CIDR wins, such as the bridge's, even over a leftover. A Pod CIDR gets no such route while it overlaps
-// another network on one of the host's links, or contains the host's gateway, because the host would lose its neighbors
-// there. Nor does it get one if the bridge is not the pods' gateway.
+// The routes have the protocol 157, and a metric above 2^30 that depends on the network's name. So any ordinary route
+// to the same Pod CIDR wins, such as the bridge's, even over a leftover. A Pod CIDR gets no such route while it
+// overlaps another network on one of the host's links, or contains the host's gateway, because the host would lose its
+// neighbors there. Nor does it get one if the bridge is not the pods' gateway.
 //
 // [reference]: https://github.com/cnikit/cnikit/blob/main/docs/reference/plugins.md#neighbors-on-a-bridge
 package repair

@@ -72,8 +72,8 @@ func (r report) describes(config []byte) bool {
 
 // lostSubnet returns a subnet of a configuration that is not the node's, or the zero Prefix.
 //
-// A template may have ranges beside the Pod CIDRs. If the report doesn't list them, any further range of a configuration
-// that has all Pod CIDRs may be one.
+// A template may have ranges beside the Pod CIDRs. If the report doesn't list them, any further range of a
+// configuration that has all Pod CIDRs may be one.
 func (r report) lostSubnet(config []byte) netip.Prefix {
 	listed := prefixesIn(r.Subnets)
 	if len(listed) == 0 && r.hasPodCIDRsIn(config) {
