@@ -43,7 +43,8 @@ func ipsOf(pods ...*pod) (ips []string) {
 
 func (h *host) awaitLeasesOf(t *testing.T, pods ...*pod) {
 	t.Helper()
-	require.EventuallyWithT(t, func(c *assert.CollectT) { assert.Equal(c, ipsOf(pods...), h.leases(t)) }, patience, 10*step)
+	onlyTheirs := func(c *assert.CollectT) { assert.Equal(c, ipsOf(pods...), h.leases(t)) }
+	require.EventuallyWithT(t, onlyTheirs, patience, 10*step)
 }
 
 // unmark removes the alias of a pod's link, which then looks like a link of flannel or the reference plugins.

@@ -9,8 +9,8 @@ import (
 )
 
 // NamespaceAddrs returns the addresses of global scope in the network namespace at a path, and none if that is a plain
-// file. It does not enter the namespace, so it needs no CAP_SYS_ADMIN. The namespace gets an ID in this one, as those of
-// veth peers do.
+// file. It does not enter the namespace, so it needs no CAP_SYS_ADMIN. The namespace gets an ID in this one, as those
+// of veth peers do.
 func (c *Conn) NamespaceAddrs(path string) ([]netip.Addr, error) {
 	file, err := os.OpenFile(path, os.O_RDONLY|unix.O_NONBLOCK, 0)
 	if err != nil {

@@ -15,8 +15,8 @@ import (
 	"github.com/cnikit/cnikit/overlay/agent/internal/host"
 )
 
-// findDead returns the leases of the containers that show no sign of life. It reads the leases first, in the order of an
-// ADD, and takes the costly steps only if the links leave some leases unexplained.
+// findDead returns the leases of the containers that show no sign of life. It reads the leases first, in the order of
+// an ADD, and takes the costly steps only if the links leave some leases unexplained.
 func (r *Reclaimer) findDead(ctx context.Context, file conflist.File) ([]lease, error) {
 	leases, err := readLeases(ctx, file)
 	if err != nil {
@@ -134,8 +134,8 @@ func (r *Reclaimer) addKnownToRuntime(ctx context.Context, alive map[string]bool
 	return err
 }
 
-// addMounted adds the containers whose IPs are in a mounted namespace. An earlier conflist of the network may have had a
-// plugin without links on the host, such as macvlan, and package orphan needs CAP_SYS_ADMIN to find its pods.
+// addMounted adds the containers whose IPs are in a mounted namespace. An earlier conflist of the network may have had
+// a plugin without links on the host, such as macvlan, and package orphan needs CAP_SYS_ADMIN to find its pods.
 func addMounted(leases []lease, alive map[string]bool) error {
 	addrs, err := host.MountedAddresses(host.NamespaceDir)
 	for _, l := range leases {
@@ -153,8 +153,8 @@ func orphans(ctx context.Context, network string, subnets []netip.Prefix, leases
 		attachments[i] = orphan.Attachment{Owner: l.Owner, Addresses: []netip.Addr{l.Address}}
 	}
 
-	// Our plugins are paired under any name.
-	verdicts, err := orphan.Judge(ctx, orphan.Network{Name: network, Plugin: conflist.PTPType, Subnets: subnets}, attachments)
+	paired := orphan.Network{Name: network, Plugin: conflist.PTPType, Subnets: subnets} // as our plugins, by any name
+	verdicts, err := orphan.Judge(ctx, paired, attachments)
 	for i, v := range verdicts {
 		switch v.State {
 		case orphan.Orphan:

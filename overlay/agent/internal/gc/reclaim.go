@@ -21,8 +21,8 @@ import (
 // and without CAP_SYS_ADMIN. It therefore serves only our bridge and ptp plugins: each of their pods has a link on the
 // host, which the kernel deletes with the pod.
 //
-// It sends no DEL, which would run other projects' plugins in the agent's container, and could not be kept apart from an
-// ADD. The agent removes a dead pod's rules and records anyway, and a late DEL from the runtime does no harm.
+// It sends no DEL, which would run other projects' plugins in the agent's container, and could not be kept apart from
+// an ADD. The agent removes a dead pod's rules and records anyway, and a late DEL from the runtime does no harm.
 type Reclaimer struct {
 	Settings Settings
 	Files    conflist.Settings

@@ -33,7 +33,8 @@ func newFullRange(t *testing.T, mainPlugin, listKeys string) fullRange {
 		{"type": %q, "ipam": {"type": "cnikit-ipam", "subnet": "10.209.1.0/30", "dataDir": %q}}]}`, listKeys, mainPlugin, dir)
 	require.NoError(t, os.WriteFile(files.Path(), []byte(content), 0o600))
 
-	pool, err := hostlocal.NewPool(dir, "pods", ipam.PoolOptions{}, ipam.RangeSet{{Subnet: netip.MustParsePrefix("10.209.1.0/30")}})
+	ranges := ipam.RangeSet{{Subnet: netip.MustParsePrefix("10.209.1.0/30")}}
+	pool, err := hostlocal.NewPool(dir, "pods", ipam.PoolOptions{}, ranges)
 	require.NoError(t, err)
 	r := fullRange{
 		Reclaimer: &Reclaimer{Settings: Settings{DataDir: dir}, Files: files, Log: slog.New(slog.DiscardHandler)},
