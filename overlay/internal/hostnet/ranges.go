@@ -5,6 +5,7 @@ import (
 	"net/netip"
 
 	"github.com/cnikit/cnikit/internal/codes"
+	"github.com/cnikit/cnikit/internal/inet"
 	"github.com/cnikit/cnikit/overlay"
 	"github.com/cnikit/cnikit/reconcile"
 )
@@ -14,7 +15,7 @@ import (
 func SplitPodRanges(all []netip.Prefix, self overlay.Peer) (usable []netip.Prefix, found reconcile.Findings) {
 	for _, r := range all {
 		if !r.Contains(self.Underlay) && !r.Contains(self.Alternate) {
-			usable = append(usable, r)
+			usable = append(usable, withoutBroadcast(r)...)
 			continue
 		}
 
@@ -26,4 +27,21 @@ func SplitPodRanges(all []netip.Prefix, self overlay.Peer) (usable []netip.Prefi
 		})
 	}
 	return usable, found
+}
+
+// withoutBroadcast returns prefixes that cover a range except for 255.255.255.252/30, which cannot be a Pod CIDR.
+// Blocking all of 240.0.0.0/4 would drop the host's broadcasts, and with them DHCP.
+func withoutBroadcast(r netip.Prefix) (parts []netip.Prefix) {
+	if !r.Contains(netip.MustParseAddr("255.255.255.255")) {
+		return []netip.Prefix{r}
+	}
+
+	const smallestPodCIDR = 30
+	start := r.Addr()
+	for bits := r.Bits() + 1; bits <= smallestPodCIDR; bits++ {
+		lowerHalf := netip.PrefixFrom(start, bits)
+		parts = append(parts, lowerHalf)
+		start = inet.Last(lowerHalf).Next()
+	}
+	return parts
 }
