@@ -30,7 +30,8 @@ func (r *Reclaimer) findDead(ctx context.Context, file conflist.File) ([]lease, 
 	subnets := conflist.Subnets(file.Text)
 	alive, unexplained := linkedContainers(file.Name, subnets, leases, links)
 	isAlive := func(l lease) bool { return alive[l.Owner.ContainerID] }
-	if leases = slices.DeleteFunc(leases, isAlive); len(leases) == 0 {
+	leases = slices.DeleteFunc(leases, isAlive)
+	if len(leases) == 0 {
 		return nil, nil
 	}
 
@@ -40,7 +41,8 @@ func (r *Reclaimer) findDead(ctx context.Context, file conflist.File) ([]lease, 
 	if err := addMounted(leases, alive); err != nil {
 		return nil, err
 	}
-	if leases = slices.DeleteFunc(leases, isAlive); len(leases) == 0 {
+	leases = slices.DeleteFunc(leases, isAlive)
+	if len(leases) == 0 {
 		return nil, nil
 	}
 
