@@ -131,7 +131,8 @@ func (e *Enforcer) Targets() []reconcile.Target { return []reconcile.Target{e.ta
 
 // Watch calls trigger, usually [reconcile.Engine.Trigger], when another program changes the tables or the bridge's
 // options. It also deletes the conntrack entries of revoked UDP flows, which would block the opposite direction, and
-// with [Config].LogGroup it logs denied packets. It returns nil when ctx ends.
+// corrects those that have taken the server of a denied TCP connection for its client. With [Config].LogGroup it logs
+// denied packets. It returns nil when ctx ends.
 func (e *Enforcer) Watch(ctx context.Context, trigger func(...reconcile.Target)) error {
 	defer e.startLog(ctx)()
 	return e.kernel.watch(ctx, func() { trigger(e.table) })

@@ -41,6 +41,9 @@ type kernel struct {
 	mu             sync.Mutex
 	epoch          uint64 // of the last write
 	bridgeFiltered bool   // at the last read or write, the bridge needed its netfilter options and had them
+	hooked         bool   // at the last read or write, packets passed the rules
+
+	newlyHooked chan struct{} // of capacity 1; see [kernel.noteHooks]
 
 	isolatedPorts isolatedPorts
 	located       *Rules             // the rules for which isolatedPorts was found; nil forces a full lookup
@@ -58,6 +61,7 @@ var _ reconcile.Store[string, layout] = (*kernel)(nil)
 func newKernel(c Config) *kernel {
 	return &kernel{
 		Config:      c,
+		newlyHooked: make(chan struct{}, 1),
 		inetTable:   nft.NewKeeper(c.NetNS, familyINet, c.table()),
 		bridgeTable: nft.NewKeeper(c.NetNS, familyBridge, c.table()),
 	}
@@ -69,6 +73,7 @@ func (k *kernel) Observe(ctx context.Context) (map[string]layout, error) {
 	rules := k.desired()
 	err := k.withTable(func(w *nft.Conn) (err error) {
 		have.Table, err = w.Read()
+		k.noteHooks(have.Table)
 		have.epoch = k.epoch
 		have.bypassed = have.filtersBridge() && !k.bridgeCallsRules()
 		have.portsDrifted = !k.observePorts(ctx, have.Sets, rules)
@@ -117,6 +122,7 @@ func (k *kernel) Apply(ctx context.Context, _ string, want layout, observed *lay
 		have.bypassed = bridgeErr != nil
 		k.epoch = want.epoch
 		k.portSets = sets
+		k.noteHooks(have.Table)
 		k.bridgeFiltered = have.filtersBridge() && !have.bypassed
 		return errors.Join(bridgeErr, portsErr)
 	})
@@ -266,13 +272,13 @@ func (k *kernel) watchBridge(ctx context.Context, changed func()) error {
 }
 
 // watch calls changed when it starts, and whenever another program changes the tables or the bridge, until ctx ends.
-// It also deletes revoked flows.
+// It also deletes revoked flows, and reverses picked-up connections.
 func (k *kernel) watch(ctx context.Context, changed func()) error {
 	tableChanged := func() {
 		k.tableChanged.Store(true)
 		changed()
 	}
-	return wait.Together(ctx, k.watchRevoked,
+	return wait.Together(ctx, k.watchRevoked, k.watchPickUps,
 		func(ctx context.Context) error { return k.inetTable.Watch(ctx, tableChanged) },
 		func(ctx context.Context) error { return k.bridgeTable.Watch(ctx, tableChanged) },
 		func(ctx context.Context) error { return k.watchBridge(ctx, changed) })

@@ -17,6 +17,7 @@ const (
 	familyIPv6   = 10
 
 	stateRelated   = 1 << 2
+	stateNew       = 1 << 3
 	statusExpected = 1 << 0
 	statusSNAT     = 1 << 4
 	statusDNAT     = 1 << 5
@@ -208,6 +209,7 @@ func (l layout) next(r *Rules, c Config) layout {
 	}
 
 	n.addBridge(c.Bridge)
+	n.addPickUps(add)
 	n.addDenials(c, add)
 	n.setForwardHooks()
 	n.addSecondHooks()
@@ -302,6 +304,8 @@ func (w packetPath) fixedChain(c Config) nft.Chain {
 			rule("bridges without known ports", nft.Goto(anonymous), isMulticast(), closed),
 			rule("bridges without known ports", nft.Goto(anonymous), isIPv6(), closed))
 	}
+
+	rules = append(rules, w.checkPickUp())
 	return nft.Chain{Rules: append(rules, w.verdicts(c)...)}
 }
 
@@ -384,6 +388,7 @@ func outputChain() nft.Chain {
 	return nft.Chain{Hook: nft.Filter(nft.Output, beforeIPVS), Rules: []nft.Rule{
 		rule("translated sources", nft.Goto(fromNodeAfterSNAT), isReply(), nft.Has(nft.Status, statusSNAT)),
 		rule("replies", nft.Goto(packetPath{direction: egress, replies: true}.String()), isReply()),
+		egress.checkPickUp(),
 	}}
 }
 

@@ -67,6 +67,7 @@ func TestInGuests(t *testing.T) {
 			guest.Test(t, "^(TestGuestSCTP|TestUpdatesDoNotReplaceTheTable|TestReusedAddress|TestOwnNode|"+
 				"TestOnlyIsolatedPodsLoseMulticast|TestOpenConnectionsFollowTheRules|TestOnlyTheOwnBridgeIsFiltered|"+
 				"TestHooksFollowIsolation|TestConnectionsFromBeforeTheHooksKeepTheirDirection|"+
+				"TestAConnectionFromDuringAFlushFollowsTheRules|"+
 				"TestGuestWithoutLog)$", guest.Options{Kernel: kernel, Modules: append(modules, more...)})
 			guest.Test(t, withoutMore, guest.Options{Kernel: kernel, Modules: modules})
 		})

@@ -17,7 +17,6 @@ import (
 
 // udpEntry returns an entry without NAT.
 func udpEntry(from, to netip.AddrPort, zone uint16) nlmsg.Object {
-	const ctaTimeout = 7
 	family, source := byte(unix.AF_INET), uint16(ctaSource4)
 	if from.Addr().Is6() {
 		family, source = unix.AF_INET6, ctaSource6

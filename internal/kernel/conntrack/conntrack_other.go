@@ -9,7 +9,10 @@ import (
 	"github.com/cnikit/cnikit/internal/kernel/netns"
 )
 
+var errNoConntrack = fmt.Errorf("connection tracking needs Linux: %w", errors.ErrUnsupported)
+
 // Delete is not supported on this platform.
-func Delete(*netns.NS, func(Flow) bool, ...Filter) error {
-	return fmt.Errorf("connection tracking needs Linux: %w", errors.ErrUnsupported)
-}
+func Delete(*netns.NS, func(Flow) bool, ...Filter) error { return errNoConntrack }
+
+// ReversePickedUp is not supported on this platform.
+func ReversePickedUp(*netns.NS, func(Flow) bool) error { return errNoConntrack }

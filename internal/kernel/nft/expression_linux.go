@@ -52,6 +52,13 @@ func Has(f Field, bits uint32) Expr { return testBits(f, bits, unix.NFT_CMP_NEQ)
 // Lacks is the opposite of [Has].
 func Lacks(f Field, bits uint32) Expr { return testBits(f, bits, unix.NFT_CMP_EQ) }
 
+// LacksSYN matches a TCP packet without that flag.
+func LacksSYN() Expr {
+	const syn = 1 << 1
+	return slices.Concat(Is(Protocol, unix.IPPROTO_TCP),
+		load(TCPFlags), mask(register, []byte{syn}), compare(unix.NFT_CMP_EQ, []byte{0}))
+}
+
 func testBits(f Field, bits, op uint32) Expr {
 	kept := binary.NativeEndian.AppendUint32(nil, bits)
 	return slices.Concat(load(f), mask(register, kept), compare(op, make([]byte, 4)))
@@ -250,6 +257,7 @@ func (f Field) origin() origin {
 		HopLimit:        {"payload", network, 7, 1},
 		SourcePort:      {"payload", transport, 0, 2},
 		Port:            {"payload", transport, 2, 2},
+		TCPFlags:        {"payload", transport, 13, 1},
 		UDPLength:       {"payload", transport, 4, 2},
 		VNI:             {"payload", transport, 12, 3},
 		ICMPType:        {"payload", transport, 0, 1},

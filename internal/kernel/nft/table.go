@@ -118,6 +118,7 @@ const (
 
 	SourcePort
 	Port // of the destination
+	TCPFlags
 	UDPLength
 	VNI // of VXLAN, three bytes
 	ICMPType
