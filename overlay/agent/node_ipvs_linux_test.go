@@ -12,7 +12,6 @@ import (
 	"github.com/stretchr/testify/require"
 
 	"github.com/cnikit/cnikit/cni/cnitest"
-	"github.com/cnikit/cnikit/internal/codes"
 	"github.com/cnikit/cnikit/internal/test/guest"
 	"github.com/cnikit/cnikit/internal/test/rig"
 	"github.com/cnikit/cnikit/internal/test/testenv"
@@ -157,7 +156,7 @@ func (n *ipvsNode) testEgress() {
 		"policyTypes":["Egress"],"egress":[{"to":[%s],"ports":[{"port":80},{"port":80,"protocol":"UDP"}]}]}}`
 	n.api.putJSON("NetworkPolicy", fmt.Sprintf(policy, `{"podSelector":{"matchLabels":{"app":"db"}}}`))
 	n.awaitOutput(n.t, "nft list ruleset", "chain to_node {", 1)
-	n.awaitFinding(n.t, finding{Code: codes.KubeProxyIPVS})
+	n.awaitOutput(n.t, "nft list ruleset", "chain ipvs_egress {", 1)
 
 	n.requireAnswers(n.web.ns, db)
 	n.requireSilent(n.web.ns, other)
@@ -166,20 +165,22 @@ func (n *ipvsNode) testEgress() {
 	n.api.putJSON("NetworkPolicy",
 		fmt.Sprintf(policy, `{"ipBlock":{"cidr":"192.0.2.1/32"}},{"ipBlock":{"cidr":"2001:db8::1/128"}}`))
 	n.requireAnswers(n.web.ns, apiServer)
-	n.requireDatagramsArrive(n.web, n.other)
+	n.requireDatagrams(n.web.ns, n.other, false)
 }
 
-// testIngress also shows the limits that the manual names.
 func (n *ipvsNode) testIngress() {
 	db := n.addService(n.db.ips, echoPort)
 	n.requireAnswers(n.other.ns, n.addService(n.other.ips, echoPort))
 
 	n.requireSilent(n.other.ns, db)
-	n.requireSilent(n.db.ns, db)
-	n.requireDatagramsArrive(n.other, n.db)
+	n.requireDatagrams(n.other.ns, n.db, false)
+	n.requireDatagrams(n.ns, n.db, true)
+	n.requireAnswers(n.ns, db)
+	n.requireAnswers(n.db.ns, db)
 }
 
-func (n *ipvsNode) requireDatagramsArrive(from, to *pod) {
+// requireDatagrams requires an outcome for one-way UDP through a Service.
+func (n *ipvsNode) requireDatagrams(from *cnitest.Namespace, to *pod, arrive bool) {
 	const port = 514
 	var server net.PacketConn
 	require.NoError(n.t, to.ns.Do(func() (err error) {
@@ -188,10 +189,14 @@ func (n *ipvsNode) requireDatagramsArrive(from, to *pod) {
 	}))
 	defer server.Close()
 
+	within := time.Second
+	if arrive {
+		within = patience
+	}
 	for _, at := range n.addService(to.ips, port) {
-		sendDatagram(n.t, from.ns, at, []byte{0})
-		require.NoError(n.t, server.SetReadDeadline(time.Now().Add(patience)))
+		sendDatagram(n.t, from, at, []byte{0})
+		require.NoError(n.t, server.SetReadDeadline(time.Now().Add(within)))
 		_, _, err := server.ReadFrom(make([]byte, 1))
-		require.NoError(n.t, err, at)
+		require.Equal(n.t, arrive, err == nil, "%v: %v", at, err)
 	}
 }

@@ -19,8 +19,13 @@ func (w packetPath) forbid() nft.Expr { return nft.Goto(w.name("forbid_" + w.dir
 // of the audited pods in the set that passing names. They count and log the rest.
 func (w packetPath) denialRules(c Config, passing func(family) string) []nft.Rule {
 	rules := append([]nft.Rule{acceptDiscovery(isIPv6(), neighborSolicitation)}, acceptRelated()...)
+
+	viaService := uint32(statusDNAT)
+	if w.replies { // with IPVS, conntrack shows only that kube-proxy has masqueraded the connection
+		viaService |= statusSNAT
+	}
 	for _, f := range families() {
-		rules = append(rules, rule("a pod to itself", nft.Accept(), f.only, nft.Has(nft.Status, statusDNAT),
+		rules = append(rules, rule("a pod to itself", nft.Accept(), f.only, nft.Has(nft.Status, viaService),
 			nft.In(f.hairpins(), f.source, f.dest)))
 	}
 

@@ -112,6 +112,7 @@ func New(c Config) (*Enforcer, error) {
 	e.kernel.desired = e.Rules
 	e.kernel.report = e.record
 	e.kernel.afterRead = e.runCatchUp
+	e.kernel.foundIPVS = e.adaptToIPVS
 	e.table = reconcile.NewTable("policy rules", e.kernel, reconcile.TableOptions[string, layout]{
 		Equal: layout.equal, Expected: layout.onlyLinksChanged,
 		Format: func(table string, l layout) string {

@@ -34,14 +34,16 @@ type kernel struct {
 	desired   func() *Rules
 	report    func(layout, error)   // after each read, and around each write
 	afterRead func(context.Context) // may change the desired rules
+	foundIPVS func(ipvsMode)        // after each read; may change them too
 
 	inetTable, bridgeTable *nft.Keeper
 	tableChanged           atomic.Bool // the next Observe was triggered by a change to the table
 
 	mu             sync.Mutex
-	epoch          uint64 // of the last write
-	bridgeFiltered bool   // at the last read or write, the bridge needed its netfilter options and had them
-	hooked         bool   // at the last read or write, packets passed the rules
+	epoch          uint64   // of the last write
+	bridgeFiltered bool     // at the last read or write, the bridge needed its netfilter options and had them
+	hooked         bool     // at the last read or write, packets passed the rules
+	ipvs           ipvsMode // at the last read
 
 	newlyHooked chan struct{} // of capacity 1; see [kernel.noteHooks]
 
@@ -70,8 +72,12 @@ func newKernel(c Config) *kernel {
 // Observe implements [reconcile.Store].
 func (k *kernel) Observe(ctx context.Context) (map[string]layout, error) {
 	var have layout
+	var ipvs ipvsMode
 	rules := k.desired()
 	err := k.withTable(func(w *nft.Conn) (err error) {
+		k.ipvs = k.findIPVS()
+		ipvs = k.ipvs
+
 		have.Table, err = w.Read()
 		k.noteHooks(have.Table)
 		have.epoch = k.epoch
@@ -81,6 +87,9 @@ func (k *kernel) Observe(ctx context.Context) (map[string]layout, error) {
 		k.bridgeFiltered = have.filtersBridge() && !have.bypassed
 		return err
 	})
+	if err == nil {
+		k.foundIPVS(ipvs)
+	}
 	k.afterRead(ctx)
 	k.report(have, err)
 
@@ -243,15 +252,16 @@ func (k *kernel) makeBridgeCallRules() error {
 	return CheckBridges()
 }
 
-// moduleInterval is how often watchBridge looks for br_netfilter, whose removal causes no event.
+// moduleInterval is how often watchLinks looks for br_netfilter, whose removal causes no event.
 const moduleInterval = 6 * time.Second
 
-// watchBridge calls changed when bridged packets no longer pass the rules, until ctx ends.
-func (k *kernel) watchBridge(ctx context.Context, changed func()) error {
+// watchLinks calls changed when bridged packets no longer pass the rules, or IPVS comes or goes, until ctx ends.
+func (k *kernel) watchLinks(ctx context.Context, changed func()) error {
 	check := func([]nl.Event) {
 		intact := true
 		_ = k.withTable(func(*nft.Conn) error { // the next observation reports the error
-			intact = !k.bridgeFiltered || k.bridgeCallsRules()
+			bridgeIntact := !k.bridgeFiltered || k.bridgeCallsRules()
+			intact = bridgeIntact && k.findIPVS() == k.ipvs
 			return nil
 		})
 		if !intact {
@@ -281,7 +291,7 @@ func (k *kernel) watch(ctx context.Context, changed func()) error {
 	return wait.Together(ctx, k.watchRevoked, k.watchPickUps,
 		func(ctx context.Context) error { return k.inetTable.Watch(ctx, tableChanged) },
 		func(ctx context.Context) error { return k.bridgeTable.Watch(ctx, tableChanged) },
-		func(ctx context.Context) error { return k.watchBridge(ctx, changed) })
+		func(ctx context.Context) error { return k.watchLinks(ctx, changed) })
 }
 
 // withTable calls do with a connection to the inet table, in the table's network namespace and with k.mu held.

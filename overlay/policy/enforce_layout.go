@@ -120,7 +120,8 @@ type layout struct {
 	// changedIPs holds the IPs of these pods, and reusedIPs those that an attachment gave to another pod.
 	changedIPs, reusedIPs epochs
 
-	lacks lack // the features that the kernel lacks; known only once it has refused a table
+	lacks lack     // the features that the kernel lacks; known only once it has refused a table
+	ipvs  ipvsMode // only desired
 
 	rules    *Rules // nil if observed
 	revision uint64 // 0 if observed
@@ -172,7 +173,7 @@ func (l layout) onlyLinksChanged(observed layout) bool {
 // next returns the layout for new rules. It shares unchanged chains and peer sets with l.
 func (l layout) next(r *Rules, c Config) layout {
 	n := layout{
-		rules: r, revision: l.revision + 1, lacks: l.lacks,
+		rules: r, revision: l.revision + 1, lacks: l.lacks, ipvs: l.ipvs,
 		epoch: l.epoch, changedIPs: l.changedIPs, reusedIPs: l.reusedIPs,
 		Table: nft.Table{
 			Active: true, Chains: make(map[string]nft.Chain, len(l.Chains)), Sets: make(map[string]nft.Set, len(l.Sets)),
@@ -209,6 +210,7 @@ func (l layout) next(r *Rules, c Config) layout {
 	}
 
 	n.addBridge(c.Bridge)
+	n.addIPVS(c, add)
 	n.addPickUps(add)
 	n.addDenials(c, add)
 	n.setForwardHooks()

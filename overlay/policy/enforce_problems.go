@@ -27,7 +27,8 @@ func (p problem) Unwrap() []error { return []error{p.Finding, p.cause} }
 
 // Problems returns the current problems, sorted: the errors of [Policy.Validate] and [ClusterPolicy.Validate] for all
 // policies, an error for each policy that fails closed because it exceeds this node's budget, and any reason why denied
-// packets are not counted or not logged. Each wraps a [reconcile.Finding].
+// packets are not counted or not logged, or why the requests that IPVS forwards are not checked.
+// Each wraps a [reconcile.Finding].
 func (e *Enforcer) Problems() (problems []error) {
 	e.mu.Lock()
 	defer e.mu.Unlock()
@@ -61,6 +62,9 @@ func (e *Enforcer) noteProblems() {
 	}
 	if err := e.reportingProblem(); err != nil {
 		problems = append(problems, err)
+	}
+	if e.want.ipvs == ipvsUnchecked {
+		problems = append(problems, uncheckedIPVSProblem())
 	}
 
 	byText := func(a, b error) int { return cmp.Compare(a.Error(), b.Error()) }

@@ -65,6 +65,11 @@ func (e *Enforcer) Shut(ctx context.Context, last map[netip.Addr]Standing) (bool
 		return false, err
 	}
 
+	_ = interim.kernel.withTable(func(*nft.Conn) error { // the write below reports the error
+		interim.want.ipvs = interim.kernel.findIPVS()
+		return nil
+	})
+
 	sink := interim.Sink()
 	sink.Namespaces.Replace(nil)
 	sink.Pods.Replace(c.Pods)

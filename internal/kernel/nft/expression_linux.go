@@ -208,7 +208,7 @@ func load(fields ...Field) (list Expr) {
 // metaInLinkKind is NFT_META_IIFKIND, which x/sys lacks.
 const metaInLinkKind = 26
 
-// An origin is the expression that reads a field.
+// An origin is the expression that reads a field. For "fib", offset has the flags that select the address.
 type origin struct {
 	name              string // "meta", "fib", "rt", "ct" or "payload"
 	key, offset, size uint32 // for "payload", key selects the header; the others use key, and size for a prefix
@@ -219,6 +219,8 @@ func (f Field) origin() origin {
 		frame     = unix.NFT_PAYLOAD_LL_HEADER
 		network   = unix.NFT_PAYLOAD_NETWORK_HEADER
 		transport = unix.NFT_PAYLOAD_TRANSPORT_HEADER
+
+		reversePath = unix.NFTA_FIB_F_SADDR | unix.NFTA_FIB_F_IIF
 	)
 
 	return [...]origin{
@@ -233,8 +235,9 @@ func (f Field) origin() origin {
 		InGroup:         {name: "meta", key: unix.NFT_META_IIFGROUP},
 		EtherType:       {name: "meta", key: unix.NFT_META_PROTOCOL},
 		Mark:            {name: "meta", key: unix.NFT_META_MARK},
-		DestType:        {name: "fib", key: unix.NFT_FIB_RESULT_ADDRTYPE},
-		ReverseLink:     {name: "fib", key: unix.NFT_FIB_RESULT_OIF},
+		DestType:        {name: "fib", key: unix.NFT_FIB_RESULT_ADDRTYPE, offset: unix.NFTA_FIB_F_DADDR},
+		SourceType:      {name: "fib", key: unix.NFT_FIB_RESULT_ADDRTYPE, offset: unix.NFTA_FIB_F_SADDR},
+		ReverseLink:     {name: "fib", key: unix.NFT_FIB_RESULT_OIF, offset: reversePath},
 		NextHop4:        {name: "rt", key: unix.NFT_RT_NEXTHOP4, size: net.IPv4len},
 		NextHop6:        {name: "rt", key: unix.NFT_RT_NEXTHOP6, size: net.IPv6len},
 		State:           {name: "ct", key: unix.NFT_CT_STATE},
@@ -276,10 +279,8 @@ func (o origin) load(to uint32) Expr {
 	switch {
 	case o.name == "payload":
 		more = append(nlmsg.Number(unix.NFTA_PAYLOAD_OFFSET, o.offset), nlmsg.Number(unix.NFTA_PAYLOAD_LEN, o.size)...)
-	case o.name == "fib" && o.key == unix.NFT_FIB_RESULT_OIF:
-		more = nlmsg.Number(unix.NFTA_FIB_FLAGS, unix.NFTA_FIB_F_SADDR|unix.NFTA_FIB_F_IIF)
 	case o.name == "fib":
-		more = nlmsg.Number(unix.NFTA_FIB_FLAGS, unix.NFTA_FIB_F_DADDR)
+		more = nlmsg.Number(unix.NFTA_FIB_FLAGS, o.offset)
 	case o.name == "ct" && ofTuple:
 		more = nlmsg.Bytes(unix.NFTA_CT_DIRECTION, []byte{0}) // original
 	}

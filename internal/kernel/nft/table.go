@@ -92,6 +92,7 @@ const (
 	EtherType
 	Mark
 	DestType    // the type of the route to the destination: four bytes in host byte order
+	SourceType  // likewise, of the route to the source
 	ReverseLink // the index of the input interface if the route to the source leads through it, otherwise 0
 	NextHop4    // of the packet's route; no condition on it matches a packet that has not been routed
 	NextHop6    // likewise
