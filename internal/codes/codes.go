@@ -143,7 +143,7 @@ const (
 	SpoofedPackets          = "spoofed-packets"           // a pod has sent packets for addresses that are not its own within the last minute; if it is a [router](network-policy.md#pods-that-route-for-others), add its namespace to `policyRouters`
 	PluginWithoutNotices    = "plugin-without-notices"    // the plugin does not report new pods, so they start unprotected; chain [`cnikit-notices`](../reference/plugins.md#notices)
 	PodIPNotPublished       = "pod-ip-not-published"      // `-network-policy-publish` cannot patch a Pod's status
-	KubeProxyIPVS           = "kube-proxy-ipvs"           // policies check only the replies from a Service, so denied UDP packets can still arrive
+	KubeProxyIPVS           = "kube-proxy-ipvs"           // kube-proxy uses IPVS and the kernel lacks nft_fib_inet, so denied UDP packets can still arrive through a Service
 	AllPodsWatched          = "all-pods-watched"          // the policies make the agent [read all Pods](../design/policy.md#watches), which is costly in a large cluster
 	PolicyAudit             = "policy-audit"              // audit mode lets denied packets pass
 	DenialsNotCounted       = "denials-not-counted"       // the kernel lacks the modules to count and log denied packets

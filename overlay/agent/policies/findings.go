@@ -10,7 +10,6 @@ import (
 	apierrors "k8s.io/apimachinery/pkg/api/errors"
 
 	"github.com/cnikit/cnikit/internal/codes"
-	"github.com/cnikit/cnikit/internal/kernel/nat"
 	"github.com/cnikit/cnikit/overlay/agent/internal/conflist"
 	"github.com/cnikit/cnikit/overlay/agent/internal/host"
 	"github.com/cnikit/cnikit/overlay/agent/internal/status"
@@ -56,17 +55,7 @@ func (p *policies) enforcementGaps() (found reconcile.Findings) {
 	for _, cause := range text.Causes(loadError(&p.sourceErr), loadError(&p.peersErr)) {
 		found = append(found, reconcile.Finding{Code: codes.PolicySourceError, Message: outdated + cause})
 	}
-	found = append(found, p.writeFindings()...)
-
-	if link, err := host.Link(nat.IPVSLink); err == nil {
-		found = append(found, reconcile.Finding{
-			Code: codes.KubeProxyIPVS, Subject: link.Name,
-			Message: "kube-proxy uses IPVS, so this node's NetworkPolicies check only the replies from a Service: " +
-				"denied UDP packets can still arrive, and an isolated pod may not reach itself through its Service",
-			Fix: "switch kube-proxy to nftables or iptables mode, then delete the link " + link.Name + " or reboot the node",
-		})
-	}
-	return found
+	return append(found, p.writeFindings()...)
 }
 
 // pluginFindings warns if the cluster has policies but no plugin in the conflist sends notices.
