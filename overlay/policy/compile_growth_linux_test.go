@@ -42,7 +42,8 @@ func tenantPods(n int, ports []NamedPort) []Pod {
 }
 
 func tenantPolicy(pods Selector, rules ...Rule) []Policy {
-	return []Policy{{Namespace: "tenant", Name: "large", Pods: pods, Ingress: &Isolation{rules}, Egress: &Isolation{rules}}}
+	allow := &Isolation{rules}
+	return []Policy{{Namespace: "tenant", Name: "large", Pods: pods, Ingress: allow, Egress: allow}}
 }
 
 // largeObjects returns clusters with objects that are as large as the API server allows.
