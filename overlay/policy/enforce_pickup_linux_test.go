@@ -62,11 +62,10 @@ func (r *testNode) requireStreams(streams []stream, first int, open bool) {
 	}
 }
 
-// awaitStall waits long, because the pause after a scan is a hundred times its duration.
 func (r *testNode) awaitStall(streams []stream) {
 	r.Helper()
 	for _, s := range streams {
-		require.Eventually(r, func() bool { return !s.passes(client, time.Second) }, 5*patience, silence, s.name)
+		require.Eventually(r, func() bool { return !s.passes(client, time.Second) }, patience, silence, s.name)
 	}
 }
 
