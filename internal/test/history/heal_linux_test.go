@@ -122,14 +122,14 @@ func (h *history) complaints() (wrong []string) {
 		n.setAgent("run") // fails the test if the agent has ended
 
 		var status struct {
-			Ready, Stale               bool
-			Source, Blockers, Warnings []string
-			Problems                   []any
+			Ready, Stale bool
+			Findings     []finding
+			Problems     []any
 		}
 		text, _ := n.machine.Load().shell("cat /run/cnikit/status.json")
 		err := json.Unmarshal([]byte(text), &status)
 
-		faults := slices.Concat(status.Source, status.Blockers, status.Warnings)
+		faults := slices.DeleteFunc(status.Findings, h.blamesGreedyPod)
 		if err != nil || !status.Ready || status.Stale || len(faults)+len(status.Problems) > 0 {
 			wrong = append(wrong, fmt.Sprintf("the status of %s is %s", n.name, text))
 		}

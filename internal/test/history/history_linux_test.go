@@ -73,13 +73,13 @@ type history struct {
 	running sync.WaitGroup
 	again   string // the command that plays the same steps
 
-	api          apiServer
-	underlay     *cnitest.Underlay
-	wire         *rig.Host // has the underlay's bridge
-	images       [2]image  // of this tree and of the last release
-	wireGuard    bool
-	backendFlags []string
-	nodes        map[string]*node
+	api        apiServer
+	underlay   *cnitest.Underlay
+	wire       *rig.Host // has the underlay's bridge
+	images     [2]image  // of this tree and of the last release
+	wireGuard  bool
+	agentFlags []string
+	nodes      map[string]*node
 
 	mu        sync.Mutex // guards the rest, and all pods and sandboxes
 	model     *model
@@ -139,6 +139,8 @@ func (h *history) play(s step) {
 	switch s.Do {
 	case "backend": // before the nodes join
 		h.useBackend(s.How)
+	case "routers": // also before they join
+		h.agentFlags = append(h.agentFlags, "-network-policy-routers="+s.Name)
 	case "join":
 		h.addNode(s)
 	case "leave":
@@ -203,12 +205,12 @@ func (h *history) useBackend(backend string) {
 	}
 
 	h.wireGuard = backend == wireGuard
-	h.backendFlags = []string{"-wireguard-pod-ranges=10.244.0.0/16,fd00::/24"}
+	h.agentFlags = append(h.agentFlags, "-wireguard-pod-ranges=10.244.0.0/16,fd00::/24")
 	if h.wireGuard {
-		h.backendFlags = append(h.backendFlags, "-backend=wireguard", "-advertise")
+		h.agentFlags = append(h.agentFlags, "-backend=wireguard", "-advertise")
 	}
 	if h.wireGuard && testenv.Probe(testenv.WireGuard) != nil {
-		h.backendFlags = append(h.backendFlags, "-wireguard-userspace", testenv.WireGuardGo(h.t))
+		h.agentFlags = append(h.agentFlags, "-wireguard-userspace", testenv.WireGuardGo(h.t))
 	}
 	h.watchUnderlay()
 }

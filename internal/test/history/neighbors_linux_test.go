@@ -6,6 +6,8 @@ import (
 	"time"
 
 	"golang.org/x/sys/unix"
+
+	"github.com/cnikit/cnikit/internal/codes"
 )
 
 // This file has the pods that try to get their neighbors' traffic.
@@ -37,6 +39,20 @@ func (h *history) claimNeighbors() {
 			}
 		}
 	}
+}
+
+// A finding is an entry of an agent's status.
+type finding struct{ Code, Subject string }
+
+// blamesGreedyPod reports whether a finding is about the claims of a pod that makes some.
+func (h *history) blamesGreedyPod(f finding) bool {
+	if f.Code != codes.SpoofedPackets && f.Code != codes.ClaimRefused {
+		return false
+	}
+
+	h.mu.Lock()
+	defer h.mu.Unlock()
+	return slices.ContainsFunc(h.pods, func(p *pod) bool { return p.Greedy && p.String() == f.Subject })
 }
 
 // separatesPods reports whether a node had to keep each pod's traffic from the others at a time. It needs history.mu.

@@ -240,7 +240,7 @@ func (n *node) startAgent() {
 	n.h.mu.Unlock()
 
 	args := slices.Concat([]string{"-ec", containerScript, "sh", n.agentProgram(), "run"}, n.h.images[n.release].flags,
-		n.h.backendFlags, []string{"-node", n.name, "-plugin", n.plugin, "-bandwidth", "-kubeconfig", m.api.Kubeconfig()})
+		n.h.agentFlags, []string{"-node", n.name, "-plugin", n.plugin, "-bandwidth", "-kubeconfig", m.api.Kubeconfig()})
 
 	cmd := m.Logged(t, "sh", args...)
 	cmd.Env = append(cmd.Environ(), "KUBE_FEATURE_WatchListClient=true")

@@ -82,13 +82,18 @@ func generate(seed int) []step {
 
 	backend := []string{wireGuard, vxlan, vxlanWithRanges}[seed%3]
 
-	steps := []step{
-		{Do: "backend", How: backend},
+	// Routers are exempt from the anti-spoofing of policies, so only the bridge's own protection stops their claims.
+	steps := []step{{Do: "backend", How: backend}}
+	if seed%2 == 0 {
+		steps = append(steps, step{Do: "routers", Name: openNamespace})
+	}
+
+	steps = append(steps, []step{
 		{Do: "join", Node: "a", How: "bridge", Closed: g.IntN(3) == 0},
 		{Do: "join", Node: "b", How: "ptp", Closed: g.IntN(3) == 0},
 		{Do: "join", Node: "c", How: pick(g, "bridge", "ptp"), Closed: g.IntN(3) == 0},
 		{Do: "heal"},
-	}
+	}...)
 
 	// Each node begins with a pod of each namespace, and some of their traffic is denied.
 	for i := range len(nodeNames) * len(namespaces) {
