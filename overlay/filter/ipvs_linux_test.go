@@ -127,6 +127,14 @@ func TestAVirtualServiceDoesNotLeadIntoTheTunnel(t *testing.T) {
 		sendToPort(s.a.pod, s.b, service, 55)
 		receives(t, there, "a packet for a pod")
 		s.podsConnect("beside the Services")
+
+		s.a.stop()
+		s.a.ns.Exec("flush chain "+ownTable+" output; flush chain "+ownTable+" last_input", "nft", "-f", "-")
+		for port, to := range map[int]*node{53: s.a, 54: s.b} {
+			there := listen(t, to.pod, to.addr(0), 9)
+			sendToPort(s.a.pod, to, service, port)
+			receives(t, there, "a forged packet without the rules")
+		}
 	}
 }
 

@@ -99,9 +99,9 @@ func (t *table) redirectable() []tunnelID {
 	return slices.DeleteFunc(slices.Clone(t.forgeable()), func(u tunnelID) bool { return u.Port == 0 })
 }
 
-// excludeRedirected drops tunnel packets for nodes that were sent to another port, such as a node port. They have passed
-// the rules of the sender's node, and may have its address. IPVS picks a backend after the input chain, and then either
-// delivers the packet or passes it to the output hook. kube-proxy has it keep conntrack entries.
+// excludeRedirected drops tunnel packets for nodes that were sent to another port, such as a node port. They have
+// passed the rules of the sender's node, and may have its address. IPVS picks a backend after the input chain, and then
+// either delivers the packet or passes it to the output hook. kube-proxy has it keep conntrack entries.
 func (t *table) excludeRedirected(output, through, lastInput ruleset.Chain) {
 	for _, u := range t.redirectable() {
 		redirected := slices.Concat(u.packets(),
