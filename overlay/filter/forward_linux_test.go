@@ -165,11 +165,13 @@ func TestStrangersGetOnlyAsFarAsTheHostLetsThem(t *testing.T) {
 			s := newGuardedSite(t, filter.Config{})
 			s.mapPorts()
 
-			stranger, nodeA, nodeB := pick(outside4, outside6), pick("192.0.2.1", "2001:db8::1"), pick("192.0.2.2", "2001:db8::2")
+			stranger := pick(outside4, outside6)
+			nodeA, nodeB := pick("192.0.2.1", "2001:db8::1"), pick("192.0.2.2", "2001:db8::2")
 			near, far, private := s.a.addr(family), s.b.addr(family), pick(private4, private6)
 			ownPod, otherPod := pick("10.244.1.200", "fd00:1::200"), pick("10.244.2.200", "fd00:2::200")
 			service := pick("10.96.0.1", "fd96::1")
-			s.outside.IP("address add "+ownPod+" dev lo"+pick("", " nodad"), "address add "+otherPod+" dev lo"+pick("", " nodad"),
+			onLoopback := pick(" dev lo", " dev lo nodad")
+			s.outside.IP("address add "+ownPod+onLoopback, "address add "+otherPod+onLoopback,
 				"route replace "+s.b.peer.PodCIDRs[family].String()+" via "+nodeA, "route add "+service+" via "+nodeA)
 			s.a.peer.Alternate, s.b.peer.Alternate = netip.MustParseAddr("2001:db8::1"), netip.MustParseAddr("2001:db8::2")
 			s.setNodes(s.a, s.b)
@@ -516,7 +518,9 @@ func TestAClosedHostAdmitsThousandsOfNodes(t *testing.T) {
 	s.require(ways, "node", "their pod")
 
 	firstRule := func() string {
-		line, _, _ := strings.Cut(strings.SplitAfterN(s.a.ns.Run("nft -as list chain ip filter FORWARD"), "drop;\n", 2)[1], "\n")
+		_, rules, _ := strings.Cut(s.a.ns.Run("nft --handle --stateless list chain ip filter FORWARD"), "policy drop;\n")
+		line, _, _ := strings.Cut(rules, "\n")
+		require.Contains(t, line, "handle")
 		return line
 	}
 	before := firstRule()
