@@ -90,11 +90,10 @@ func (f forwarding) pinnedMACs(port int) map[neighbor.MAC]bool {
 	return macs
 }
 
-// pinOwn pins the MAC address of the link behind a port, unless another has it. It reports whether it is pinned already.
+// pinOwn pins the MAC address of the link behind a port, unless another has it. It reports whether that is done.
 func (b *bridgeLook) pinOwn(f forwarding, port int, mac neighbor.MAC) bool {
-	if _, given := f.given[mac]; given || slices.ContainsFunc(f.byMAC[mac], func(e neighbor.Entry) bool {
-		return e.Excludes(port)
-	}) {
+	_, given := f.given[mac]
+	if given || slices.ContainsFunc(f.byMAC[mac], func(e neighbor.Entry) bool { return e.Excludes(port) }) {
 		return false
 	}
 
