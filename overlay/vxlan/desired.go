@@ -61,20 +61,24 @@ func localState(c Config, self overlay.Peer, peers int) desired {
 		names = append(names, id.Device())
 	}
 	d.sysctls = hostnet.WantedSysctls(self, !c.SkipForwarding, names...)
-	d.addBlackholes(c, self)
+
+	d.blackholes = blackholeKeys(c, self)
+	for _, key := range d.blackholes {
+		d.routes[key] = route{Blackhole: true}
+	}
 	return d
 }
 
-// addBlackholes adds a route for each pod range of a family in which this node has pods. The narrower routes to Pod
+// blackholeKeys returns a key for each pod range of a family in which this node has pods. The narrower routes to Pod
 // CIDRs win, even those of another network during a migration.
-func (d *desired) addBlackholes(c Config, self overlay.Peer) {
+func blackholeKeys(c Config, self overlay.Peer) (keys []routeKey) {
 	ranges, _ := hostnet.SplitPodRanges(c.PodRanges, self) // the findings have the others
 	for _, r := range ranges {
 		if hostnet.TunnelAddress(self, r.Addr()).IsValid() {
-			d.blackholes = append(d.blackholes, blackholeKey(r))
-			d.routes[blackholeKey(r)] = route{Blackhole: true}
+			keys = append(keys, blackholeKey(r))
 		}
 	}
+	return keys
 }
 
 // blackholeKey returns the key of a pod range's route. With the usual IPv4 metric, earlier releases remove that route

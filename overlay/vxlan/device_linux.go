@@ -174,6 +174,7 @@ func (s devices) ensure(conn netConn, name string, want device) error {
 	}
 
 	if have == nil {
+		s.kernel.blockPodRanges(conn)
 		if have, err = s.create(conn, name, want, u, mtu); err != nil {
 			return err
 		}

@@ -7,9 +7,11 @@ import (
 
 	"github.com/stretchr/testify/require"
 
+	"github.com/cnikit/cnikit/internal/test/rig"
 	"github.com/cnikit/cnikit/internal/test/testenv"
 	"github.com/cnikit/cnikit/overlay"
 	"github.com/cnikit/cnikit/overlay/vxlan"
+	"github.com/cnikit/cnikit/reconcile"
 )
 
 func withRanges(ranges ...string) (c vxlan.Config) {
@@ -66,6 +68,23 @@ func TestPodRangesDropPacketsForUnknownPods(t *testing.T) {
 	b.stop()
 	require.NoError(t, b.backend.Cleanup(t.Context()))
 	require.Zero(t, b.blackholes())
+}
+
+// After a reboot, the other nodes send packets for the former pods as soon as the device exists.
+func TestPodRangesAreBlockedBeforeTheDeviceReceives(t *testing.T) {
+	a := newFabric(t, 1, dualStack).nodes[0]
+	c := withRanges("10.244.0.0/16", "fd00:10:244::/48")
+	c.NetNS = a.Path()
+	backend, err := vxlan.New(c)
+	require.NoError(t, err)
+	t.Cleanup(func() { _ = backend.Close() })
+	require.NoError(t, backend.SetTopology(topology(a, a)))
+
+	onlyDevice, err := reconcile.New(reconcile.Options{Targets: backend.Essential()})
+	require.NoError(t, err)
+	rig.Background(t, onlyDevice.Run)
+	rig.Settle(t, onlyDevice)
+	require.Equal(t, 2, a.blackholes())
 }
 
 func TestAPodRangeMayBeOnePodCIDR(t *testing.T) {

@@ -223,13 +223,12 @@ func (s *routes) purge(conn netConn, key routeKey) error {
 func (s *routes) send(conn netConn, on links, op nl.Op, writes []*routeWrite) {
 	s.buffer = s.buffer[:0]
 	for _, w := range writes {
-		r := s.anyRoute(w.Key)
 		if w.Desired.Blackhole {
-			r.Type = unix.RTN_BLACKHOLE
-			s.buffer = append(s.buffer, r)
+			s.buffer = append(s.buffer, s.kernel.blackhole(w.Key))
 			continue
 		}
 
+		r := s.kernel.anyRoute(w.Key)
 		r.Gateway, r.Src = w.Desired.Via.Addr(), w.Desired.Src.Addr()
 		r.MTU = int(w.Desired.mtuOn(int32(on.mtu), s.kernel.routeMTU(r.Dst, on.mtu)))
 		r.Link = on.parent
@@ -253,7 +252,7 @@ func (s *routes) remove(writes []routeWrite) error {
 
 	all := make([]nl.Route, len(writes))
 	for i, w := range writes {
-		all[i] = s.anyRoute(w.Key)
+		all[i] = s.kernel.anyRoute(w.Key)
 		if !all[i].Dst.IsSingleIP() { // the route to a tunnel IP has no gateway
 			all[i].Gateway = w.Observed.Via.Addr()
 		}
@@ -269,6 +268,20 @@ func (s *routes) remove(writes []routeWrite) error {
 }
 
 // anyRoute matches the backend's route of this key with any gateway and link.
-func (s *routes) anyRoute(key routeKey) nl.Route {
-	return nl.Route{Dst: key.prefix(), Metric: int(key.Metric), TOS: int(key.TOS), Protocol: s.kernel.config.RouteProtocol}
+func (k *kernel) anyRoute(key routeKey) nl.Route {
+	return nl.Route{Dst: key.prefix(), Metric: int(key.Metric), TOS: int(key.TOS), Protocol: k.config.RouteProtocol}
+}
+
+func (k *kernel) blackhole(key routeKey) nl.Route {
+	r := k.anyRoute(key)
+	r.Type = unix.RTN_BLACKHOLE
+	return r
+}
+
+// blockPodRanges adds the blackhole routes ahead of their target, which comes after the device. Other nodes send as
+// soon as the device exists, and their packets for the pods from before a reboot would take the default route.
+func (k *kernel) blockPodRanges(conn netConn) {
+	for _, key := range blackholeKeys(k.config, k.pods.Self()) {
+		_ = conn.WriteRoutes(nl.Add, []nl.Route{k.blackhole(key)}) // the target reports a failure
+	}
 }
