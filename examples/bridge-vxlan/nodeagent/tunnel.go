@@ -123,9 +123,14 @@ func (t *tunnel) configure(a *agent.Config) error {
 	v := t.plain
 	v.Network = a.Network
 	v.MTU, v.MinimumMTU = a.MTU, t.minimumMTU
-	v.PodRanges = t.encrypted.PodRanges
 	v.SkipChecksumOffload = !t.checksumOffload
 	v.Masqueraded = !a.Filter.SkipMasquerade && !coversHost(a.Filter.KeepSource, a.Conflist.Bridge)
+
+	// Only the sender gets the ranges. VXLAN's routes then go all at once, which the engine holds back until WireGuard
+	// has taken over.
+	if t.backend == byVXLAN {
+		v.PodRanges = t.encrypted.PodRanges
+	}
 
 	w := t.encrypted
 	w.Network = a.Network
