@@ -59,7 +59,8 @@ func newGuardedSite(t *testing.T, c filter.Config) *guardedSite {
 // knock sends the first packet of a connection. The source port is odd or even as asked.
 func (s *guardedSite) knock(from *rig.Host, source, to string, kind, port int, odd bool) {
 	s.t.Helper()
-	if s.port++; (s.port%2 == 1) != odd {
+	s.port++
+	if (s.port%2 == 1) != odd {
 		s.port++
 	}
 
@@ -122,7 +123,8 @@ func (s *guardedSite) require(ways map[string]way, open ...string) {
 		for _, packet := range slices.Concat(seen(s.a.pod), seen(s.b.pod), seen(s.private)) {
 			got = append(got, names[packet[strings.LastIndex(packet, " ")+1:]])
 		}
-		if slices.Sort(got); !slices.Equal(got, open) {
+		slices.Sort(got)
+		if !slices.Equal(got, open) {
 			return fmt.Errorf("%q are open, but %q should be", got, open)
 		}
 		return nil

@@ -15,7 +15,8 @@ type familyRules struct {
 // toPods returns a rule for each way to pods: to those of this node, and into the tunnel.
 func (f familyRules) toPods(r acceptRule) []acceptRule {
 	all := f.toOwnPods(r)
-	if r.out = f.Tunnel; r.out != "" {
+	if f.Tunnel != "" {
+		r.out = f.Tunnel
 		all = append(all, r)
 	}
 	return all
