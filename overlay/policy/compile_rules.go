@@ -108,7 +108,7 @@ func nameFor(kind, content string) string {
 
 // Allows reports whether the policies of this node's pods allow a connection. A connection between two nodes must pass
 // the rules of both. Connections from a node to its pods are not subject to the rules, and those from a pod to its node
-// only with [Config].OwnNode.
+// only without [Config].SkipOwnNode.
 func (r *Rules) Allows(protocol Protocol, from netip.Addr, to netip.AddrPort) bool {
 	if from == to.Addr() {
 		return true // a pod always reaches itself

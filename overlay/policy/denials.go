@@ -44,7 +44,7 @@ func (w packetPath) auditRules(c Config, passing func(family) string) (rules []n
 		rules = append(rules, rule("audit mode", pass, f.only, nft.In(passing(f), pod)))
 
 		// The chains of the pods are shared with the paths after SNAT, and so are those in which they deny a packet.
-		if c.OwnNode && w.direction == egress && !w.afterSNAT {
+		if !c.SkipOwnNode && w.direction == egress && !w.afterSNAT {
 			translated := nft.Has(nft.Status, statusSNAT)
 			rules = append(rules, rule("audit mode", pass, f.only, translated, nft.In(passing(f), f.client)))
 		}

@@ -81,8 +81,8 @@ func TestLinesOfTheLog(t *testing.T) {
 // An allowed packet ends before the rules that count, log and audit, so it passes the same rules with all options.
 func TestOptionsDoNotChangeThePathOfAllowedPackets(t *testing.T) {
 	rules := Compile("here", shop())
-	plain := layout{}.next(rules, Config{OwnNode: true})
-	full := layout{}.next(rules, Config{OwnNode: true, LogGroup: 1, Audit: &Audit{Namespaces: []string{"x"}}})
+	plain := layout{}.next(rules, Config{})
+	full := layout{}.next(rules, Config{LogGroup: 1, Audit: &Audit{Namespaces: []string{"x"}}})
 	for _, name := range []string{"ingress", "ingress_replies", "egress", "egress_replies", "to_node"} {
 		accepting := 0
 		for i, r := range plain.Chains[name].Rules {

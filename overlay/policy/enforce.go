@@ -28,9 +28,9 @@ type Config struct {
 	// pod and other pods, except for ARP and neighbor discovery.
 	Bridge string
 
-	// OwnNode also applies egress policies to connections from a pod to this node, such as to the kubelet.
-	// Connections that the node opens always pass.
-	OwnNode bool
+	// SkipOwnNode lets a pod reach this node, such as its kubelet, whatever its egress policies say. Connections that
+	// the node opens always pass.
+	SkipOwnNode bool
 
 	// ClusterPolicies says that the source also delivers cluster policies and nodes, see [Sink].
 	ClusterPolicies bool

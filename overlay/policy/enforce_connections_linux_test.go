@@ -299,7 +299,7 @@ func TestPortsFollowAMovedAddress(t *testing.T) {
 }
 
 func TestOpaquePortsCloseOnlyForALostAddress(t *testing.T) {
-	config, rules := Config{Bridge: "br0", OwnNode: true}, Compile("here", shop())
+	config, rules := Config{Bridge: "br0"}, Compile("here", shop())
 	ends := []nl.FarEnd{
 		{Name: "tap", Port: true, Opaque: true}, {Name: "web", Port: true, Addrs: addressesOf(web)},
 		{Name: "new", Port: true},
@@ -458,7 +458,7 @@ func TestSavedRulesMeanTheSame(t *testing.T) {
 			if r.config.Bridge != "" {
 				r.require(connections(TCP, UDP), m.allows)
 			}
-			r.require(connectionsToNode(TCP, UDP), func(c connection) bool { return !r.config.OwnNode || m.allows(c) })
+			r.require(connectionsToNode(TCP, UDP), func(c connection) bool { return r.config.SkipOwnNode || m.allows(c) })
 			r.start()
 			r.enforce(m.cluster())
 		}

@@ -209,7 +209,7 @@ func CheckKernel() error {
 	}}
 	rules := Compile(pod.Node, Cluster{Pods: []Pod{pod}, Policies: []Policy{{Ingress: allow, Egress: allow}}})
 
-	k := newKernel(Config{Network: "_trial", Bridge: "sample", OwnNode: true})
+	k := newKernel(Config{Network: "_trial", Bridge: "sample"})
 	table := layout{lacks: lacksCounters}.next(rules, k.Config).Table // the rules do not depend on counters
 	if err := k.withTable(func(w *nft.Conn) error { return w.Try(table) }); err != nil {
 		err = fmt.Errorf("the kernel refuses the rules for NetworkPolicies: %w", err)

@@ -186,7 +186,7 @@ func (l layout) next(r *Rules, c Config) layout {
 		chainWriter{packetPath: w, layout: n, last: l}.addAll()
 	}
 	add(anonymous, func() nft.Chain { return anonymousChain(c) })
-	if c.OwnNode && len(r.isolated[egress]) > 0 {
+	if !c.SkipOwnNode && len(r.isolated[egress]) > 0 {
 		add("to_node", func() nft.Chain { return inputChain(c) })
 		add(toNodeAfterSNAT, func() nft.Chain {
 			return nft.Chain{Rules: packetPath{direction: egress, afterSNAT: true}.inputRules(c)}

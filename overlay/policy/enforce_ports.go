@@ -19,7 +19,7 @@ type isolatedPorts struct {
 	ports   [directions][]string // bridge ports
 	bridges []string             // bridges that drop such packets on all ports, because ports cannot be checked
 
-	// With OwnNode, these identify the pods that are isolated for egress. Bridged pods are matched by MAC address,
+	// Without SkipOwnNode, these identify the pods that are isolated for egress. Bridged pods are matched by MAC address,
 	// because the input hook sees the bridge instead of its port.
 	links, macs []string
 }
@@ -103,7 +103,7 @@ func (c Config) portsOf(r *Rules, ends []nl.FarEnd) (found isolatedPorts) {
 				found.ports[d] = append(found.ports[d], end.Name)
 			}
 			switch {
-			case !c.OwnNode || direction(d) == ingress:
+			case c.SkipOwnNode || direction(d) == ingress:
 			case !end.Port:
 				found.links = append(found.links, end.Name)
 			case len(end.MAC) == 6:
@@ -119,7 +119,7 @@ func (c Config) portsOf(r *Rules, ends []nl.FarEnd) (found isolatedPorts) {
 // locatePorts asks the kernel for the links of the isolated pods. Inspecting a link's far end takes three netlink
 // requests, so it reuses k.ends for unchanged pods. If a changed pod is not found that way, it inspects all links.
 func (k *kernel) locatePorts(ctx context.Context, r *Rules, changedIPs epochs) (isolatedPorts, error) {
-	needsLinks := k.Bridge != "" || k.OwnNode
+	needsLinks := k.Bridge != "" || !k.SkipOwnNode
 	if !r.isolatesAny() || !needsLinks {
 		return isolatedPorts{}, nil
 	}

@@ -48,7 +48,7 @@ func (e *Enforcer) Explain(q Question, others ...Pod) (Explanation, error) {
 		return Explanation{}, fmt.Errorf("the %s have not been listed yet, so the rules are unknown", e.missing[0])
 	}
 
-	q.OwnNode, q.Audit = e.config.OwnNode, e.config.Audit
+	q.SkipOwnNode, q.Audit = e.config.SkipOwnNode, e.config.Audit
 	return (&explainer{Question: q, known: e.index, enforced: true, others: others, simulate: e.predict}).explain()
 }
 
@@ -192,7 +192,7 @@ func (e *explainer) exempt(ev evaluation) (Decision, bool) {
 		reason = "a pod always reaches itself, also through a Service"
 	case sameNode && ev.direction == ingress:
 		reason = "a node always reaches its own pods"
-	case sameNode && !e.OwnNode:
+	case sameNode && e.SkipOwnNode:
 		reason = "policies do not apply to connections from a pod to its own node"
 	case e.isEnforced(ev): // the rules in force have a verdict even for unknown labels
 	case peer.isUnknownPod() || pod.pod == nil:
@@ -232,7 +232,7 @@ func (e *explainer) decide(ev evaluation) Decision {
 	}
 
 	mayBeOwnNode := ev.peer.HostNetwork && (ev.peer.Node == "" || ev.pod.Node == "")
-	ownNodeIsExempt := ev.direction == ingress || !e.OwnNode
+	ownNodeIsExempt := ev.direction == ingress || e.SkipOwnNode
 	if d.Verdict != Allowed && mayBeOwnNode && ownNodeIsExempt {
 		e.note("this verdict assumes different nodes; %v is allowed if both ends are on one node", ev.direction)
 	}

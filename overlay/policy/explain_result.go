@@ -20,8 +20,8 @@ type Question struct {
 	Family int // 4 or 6; 0: each family that both ends have, or IPv4 if both may have any address
 
 	// These are the settings of the nodes, as in [Config]. [Enforcer.Explain] uses its own.
-	OwnNode bool
-	Audit   *Audit
+	SkipOwnNode bool
+	Audit       *Audit
 }
 
 // An End is one end of a connection. A question needs Namespace and Name of a pod, or Address, or HostNetwork.

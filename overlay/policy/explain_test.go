@@ -126,9 +126,9 @@ func TestConnectionsThatTheRulesDoNotSee(t *testing.T) {
 		text string
 	}{
 		"a pod to itself":      {Question{From: db, To: addressEnd("10.0.1.2")}, Allowed, "always reaches itself"},
-		"a node to its pod":    {Question{From: own, To: db, OwnNode: true}, Allowed, "always reaches its own pods"},
-		"a pod to its node":    {Question{From: db, To: own}, Allowed, "from a pod to its own node"},
-		"the same with option": {Question{From: db, To: own, OwnNode: true}, Denied, "without any rule for egress"},
+		"a node to its pod":    {Question{From: own, To: db}, Allowed, "always reaches its own pods"},
+		"a pod to its node":    {Question{From: db, To: own}, Denied, "without any rule for egress"},
+		"the same, if skipped": {Question{From: db, To: own, SkipOwnNode: true}, Allowed, "from a pod to its own node"},
 		"hostNetwork here":     {Question{From: hostPod("here"), To: db}, Allowed, "a pod with hostNetwork"},
 		"hostNetwork there":    {Question{From: hostPod("there"), To: db, Port: "1/udp"}, Denied, "ipBlock"},
 		"hostNetwork anywhere": {Question{From: hostPod(""), To: db}, Denied, "if both ends are on one node"},

@@ -44,7 +44,8 @@ func (r *testNode) must(errs ...error) {
 	rig.Must(r, errs...)
 }
 
-func ownNode(c *Config) { c.OwnNode = true }
+// ownNode applies egress policies to the node too. A test node doesn't by default, so that its pods can always reach it.
+func ownNode(c *Config) { c.SkipOwnNode = false }
 
 // routed gives each local host a link of its own in place of a port, like the plugin ptp.
 func routed(c *Config) { c.Bridge = "" }
@@ -59,7 +60,7 @@ func newTestNode(t testing.TB, options ...func(*Config)) *testNode {
 // start runs a new enforcer. Its engine observes the kernel only after events.
 func (r *testNode) start() {
 	var err error
-	config := Config{Node: "here", Bridge: "br0", NetNS: r.node.Path()}
+	config := Config{Node: "here", Bridge: "br0", NetNS: r.node.Path(), SkipOwnNode: true}
 	for _, change := range r.options {
 		change(&config)
 	}

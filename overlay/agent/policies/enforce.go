@@ -64,7 +64,7 @@ func (s *settings) startEnforcing(n *agent.Node) (_ agent.Hooks, err error) {
 	p := &policies{node: n, cluster: cluster, topologyChanged: make(chan struct{}, 1), podCIDRs: newPodCIDRs()}
 
 	p.enforcer, err = policy.New(o.withDenials(policy.Config{
-		Node: c.Node, Network: c.Network, Bridge: c.Conflist.Bridge, OwnNode: s.ownNode, Log: c.Log,
+		Node: c.Node, Network: c.Network, Bridge: c.Conflist.Bridge, SkipOwnNode: !s.ownNode, Log: c.Log,
 		ClusterPolicies: s.clusterPolicies, PodCIDRs: true,
 	}))
 	if err != nil {

@@ -197,7 +197,7 @@ func (x *explainFlags) fromFiles(ctx context.Context, q policy.Question) (policy
 		return policy.Explanation{}, nil, err
 	}
 
-	q.OwnNode = x.ownNode
+	q.SkipOwnNode = !x.ownNode
 	q.Audit = &policy.Audit{All: x.audit, Namespaces: x.audited}
 	s := newScenario(objects, x.podCIDRs)
 	q.From, q.To = s.resolveKind(q.From, x.namespace), s.resolveKind(q.To, x.namespace)
