@@ -2,8 +2,6 @@ package filter
 
 import (
 	"context"
-	"os"
-	"strings"
 
 	"github.com/cnikit/cnikit/internal/wait"
 )
@@ -15,12 +13,12 @@ func (f *Backend) lookForConntrack() {
 		return
 	}
 
-	var count []byte
-	err := f.inNetNS(func() (err error) {
-		count, err = os.ReadFile("/proc/sys/net/netfilter/nf_conntrack_count") // missing until the module is loaded
-		return err
+	var found bool
+	_ = f.withRoutes(func(r *routes) error { // the targets report a namespace that cannot be read
+		found = r.hasConntrackEntries()
+		return nil
 	})
-	if err == nil && strings.TrimSpace(string(count)) != "0" {
+	if found {
 		f.hasConntrack.Store(true)
 		f.wantRules()
 	}

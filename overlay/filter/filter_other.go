@@ -67,3 +67,5 @@ func (r *routes) mayHaveVXLAN(*nl.View, overlay.Packets) bool { return true }
 func (r *routes) filtersBridge(string, bool) bool { return false }
 
 func (r *routes) hasStrictRPFilter(string) bool { return false }
+
+func (r *routes) hasConntrackEntries() bool { return false }

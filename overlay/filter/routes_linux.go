@@ -208,3 +208,9 @@ func (r *routes) hasStrictRPFilter(link string) bool {
 	all, _ := r.conn.Sysctl("net/ipv4/conf/all/rp_filter")
 	return err == nil && max(own, all) == "1"
 }
+
+// hasConntrackEntries reports whether the host tracks a connection. The sysctl is missing until the module is loaded.
+func (r *routes) hasConntrackEntries() bool {
+	count, err := r.conn.Sysctl("net/netfilter/nf_conntrack_count")
+	return err == nil && count != "0"
+}
