@@ -51,7 +51,8 @@ func TestPoliciesProtectThePodsOfReferencePlugins(t *testing.T) {
 			free.reach(t, web.ips[0])
 			web.reach(t, db.ips[0])
 			web.reach(t, db.ips[1])
-			r.awaitOutput(t, "nft list ruleset", `" . `+free.ips[0].String(), 1) // its link admits only this address
+			sources := map[string]string{"bridge": "bridge", "ptp": "inet"}[kind] + " cnikit_sources_cnikit"
+			r.awaitOutput(t, "nft list table "+sources, `" . `+free.ips[0].String(), 1) // its link admits only this IP
 			warnings := r.awaitStatus(t, policiesHold).warnings()
 			require.False(t, finding{Code: codes.PluginWithoutNotices}.in(warnings))
 			require.False(t, finding{Code: codes.UnmarkedLinks, Subject: kind, Text: []string{"NetworkPolicies"}}.in(warnings))
