@@ -12,15 +12,15 @@ import (
 // file. It does not enter the namespace, so it needs no CAP_SYS_ADMIN. The namespace gets an ID in this one, as those
 // of veth peers do.
 func (c *Conn) NamespaceAddrs(path string) ([]netip.Addr, error) {
-	file, err := os.OpenFile(path, os.O_RDONLY|unix.O_NONBLOCK, 0)
-	if err != nil {
-		return nil, err
-	}
-	defer func() { _ = file.Close() }()
-
 	const anyID = -1
 	var id int
-	err = c.exchange(func() (err error) {
+	err := c.exchange(func() error {
+		file, err := os.OpenFile(path, os.O_RDONLY|unix.O_NONBLOCK, 0)
+		if err != nil {
+			return err
+		}
+		defer func() { _ = file.Close() }()
+
 		fd := int(file.Fd())
 		if err := c.plain.SetNetNsIdByFd(fd, anyID); err != nil && !errors.Is(err, unix.EEXIST) {
 			return err
