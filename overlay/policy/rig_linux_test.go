@@ -44,7 +44,7 @@ func (r *testNode) must(errs ...error) {
 	rig.Must(r, errs...)
 }
 
-// ownNode applies egress policies to the node too. A test node doesn't by default, so that its pods can always reach it.
+// ownNode applies egress policies to the node too. A test node doesn't by default, so that its pods always reach it.
 func ownNode(c *Config) { c.SkipOwnNode = false }
 
 // routed gives each local host a link of its own in place of a port, like the plugin ptp.

@@ -11,8 +11,8 @@ import (
 
 // This file has the firewall of closed nodes, and the packets that the outside host routes to pods.
 
-// firewallScript replaces a node's filter tables. Like ufw, they deny incoming and routed packets by default. They admit
-// the cluster's own traffic to the node, and the host ports below firstClosedPort.
+// firewallScript replaces a node's filter tables. Like ufw, they deny incoming and routed packets by default. They
+// admit the cluster's own traffic to the node, and the host ports below firstClosedPort.
 var firewallScript = fmt.Sprintf(`
 	load() { $1 <<END
 *filter

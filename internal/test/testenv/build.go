@@ -81,8 +81,8 @@ func Releases(t testing.TB) []string {
 	return strings.Fields(string(out))
 }
 
-// StateWriters returns the commits whose stored state must still open, oldest first: those that introduced a format, and
-// then the [Releases]. Tests of all but the last belong in [Soak], because each is compiled anew.
+// StateWriters returns the commits whose stored state must still open, oldest first: those that introduced a format,
+// and then the [Releases]. Tests of all but the last belong in [Soak], because each is compiled anew.
 func StateWriters(t testing.TB) []string {
 	t.Helper()
 	unreleased := []string{
