@@ -50,7 +50,8 @@ func TestAClosedHostThroughAnUpgradeAndARollback(t *testing.T) {
 	requireOpen(allowed, denied, limited)
 	before := h.do(t, "iptables -S", "ip6tables -S")
 
-	undecided := finding{Code: codes.HostPortUndecided, Text: []string{"ufw route allow proto tcp to any port 80`"}}
+	advice := "ufw route allow proto tcp to 10.244.1.0/24 port 80`"
+	undecided := finding{Code: codes.HostPortUndecided, Text: []string{advice}}
 	requireNoLoss(t, c.pods[0], c.pods[1], func() {
 		h.takeOver(t, thisRelease(t), "conflist")
 		h.awaitBlocker(t, undecided)

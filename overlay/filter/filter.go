@@ -231,8 +231,9 @@ func New(b overlay.Backend, c Config) (*Backend, error) {
 			return table + " as configured, with the uplinks " + strings.Join(l.uplinks, ", ")
 		},
 	})
-	f.forward = reconcile.NewTable("filter forward", forward{f},
-		reconcile.TableOptions[string, forwardState]{Equal: forwardState.equal, Format: formatForward})
+	f.forward = reconcile.NewTable("filter forward", forward{f}, reconcile.TableOptions[string, forwardState]{
+		Equal: forwardState.equal, Expected: isUntouched, Format: formatForward,
+	})
 	return f, nil
 }
 

@@ -26,7 +26,11 @@ const forwardKey = "forward chains with the policy drop"
 type forwardState struct {
 	podCIDRs []netip.Prefix
 	differs  bool
+
+	untouched bool // nobody has changed our rules, so a difference is no drift
 }
+
+func isUntouched(_, observed forwardState) bool { return observed.untouched }
 
 func (a forwardState) equal(o forwardState) bool {
 	return a.differs == o.differs && slices.Equal(a.podCIDRs, o.podCIDRs)
@@ -72,7 +76,7 @@ func (s forward) Observe(ctx context.Context) (map[string]forwardState, error) {
 	a.knowsLinks = false
 	have := s.backend.desiredForward()
 	right, err := s.backend.admits(ctx, have)
-	have.differs = !right
+	have.differs, have.untouched = !right, a.cache.Untouched
 	a.inSync = a.inSync || right // a plan observes too, but repairs nothing
 	return map[string]forwardState{forwardKey: have}, err
 }
@@ -207,7 +211,7 @@ func openedNote(o firewall.Opening) reconcile.Finding {
 	}
 
 	note.Message += " for the cluster's own traffic; other hosts reach host ports only as far as the input chains allow"
-	note.Fix = "to open NodePorts and load balancers, run `ufw route allow proto tcp to any port POD_PORT` " +
+	note.Fix = "to open NodePorts and load balancers, run `ufw route allow proto tcp to POD_RANGE port POD_PORT` " +
 		"for kube-proxy's nftables mode, or `ufw allow NODE_PORT/tcp` for IPVS; its iptables mode opens most of them " +
 		"before ufw can refuse; " + forwardAdvice
 	return note
@@ -225,7 +229,7 @@ func doubtWarning(chain string, d firewall.Doubt) reconcile.Finding {
 		Message: "cannot tell whom the host's input chains admit to the host port " + port +
 			", as with a rate limit or an ipset, " + effect,
 		Fix: fmt.Sprintf("decide with a forward rule for the pod's port, such as "+
-			"`ufw route allow proto %s to any port %d`, or the same with limit or deny", d.Protocol, d.PodPort),
+			"`ufw route allow proto %s to %s port %d`, or the same with limit or deny", d.Protocol, d.PodCIDR, d.PodPort),
 	}
 }
 

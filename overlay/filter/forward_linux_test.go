@@ -463,9 +463,9 @@ func TestAHostPortInDoubtNeedsAForwardRule(t *testing.T) {
 		s.awaitHostPorts(ports, 8053, 8443)
 	}
 	require.Contains(t, strings.Join(s.a.backend.ForwardFindings().Strings(), "\n"),
-		"ufw route allow proto udp to any port 8443")
+		"ufw route allow proto udp to 10.244.1.0/24 port 8443")
 
-	const rule = " FORWARD -s " + beyond4 + " -p udp --dport 8443 -j ACCEPT"
+	const rule = " FORWARD -s " + beyond4 + " -d 10.244.1.0/24 -p udp --dport 8443 -j ACCEPT"
 	s.a.ns.Run("iptables -I" + rule)
 	s.a.awaitForwardFaults()
 	s.awaitHostPorts(ports, 8053)
@@ -473,6 +473,22 @@ func TestAHostPortInDoubtNeedsAForwardRule(t *testing.T) {
 	s.a.ns.Run("iptables -D" + rule)
 	s.a.awaitForwardFaults("warning 443/udp")
 	s.awaitHostPorts(ports, 8053)
+}
+
+func TestFollowingTheHostsRulesIsNoDrift(t *testing.T) {
+	t.Parallel()
+	s := newGuardedSite(t, filter.Config{})
+	s.a.mapPort(443)
+	s.a.both("", essentials+"-P INPUT DROP; -P FORWARD DROP")
+	s.awaitHostPorts([]int{443})
+
+	s.a.ns.Run("iptables -A INPUT -p udp --dport 443 -j ACCEPT")
+	s.awaitHostPorts([]int{443}, 8443)
+	require.Zero(t, rig.Repairs(t, s.a.engine))
+
+	s.a.ns.Run("iptables -F FORWARD")
+	s.awaitHostPorts([]int{443}, 8443)
+	require.NotZero(t, rig.Repairs(t, s.a.engine))
 }
 
 func TestALongBlockListKeepsHostPortsOpen(t *testing.T) {

@@ -28,6 +28,12 @@ type AdmitCache struct {
 	Cache
 	Opened []Opening // as of the last call
 
+	// Untouched is true if the last call found our rules as they were when they were last right. If they must change
+	// nevertheless, that is because the host's own rules or the nodes have.
+	Untouched bool
+
+	wanted, placed []string // the sorted comments of the rules that are needed, and of those that were last right
+
 	admission Admission
 	admitted  bool
 	surveys   [2]survey // by family
@@ -48,7 +54,8 @@ type Opening struct {
 type Doubt struct {
 	Protocol      string // such as "tcp"
 	Port, PodPort uint16
-	Kept          bool // it stays open, because an earlier release had opened it
+	PodCIDR       netip.Prefix // that has the pod's IP
+	Kept          bool         // it stays open, because an earlier release had opened it
 }
 
 // InternetAddress returns an address that stands for strangers, and for the destinations of the default route. It is

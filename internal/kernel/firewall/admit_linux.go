@@ -54,6 +54,9 @@ func (f *Firewall) Admits(cache *AdmitCache, owner string, a Admission) (bool, e
 	cache.generation, cache.expires = s.generation, s.expires
 	cache.admission = a
 	cache.admitted = len(changes) == 0
+	if cache.admitted {
+		cache.placed = cache.wanted
+	}
 	return cache.admitted, nil
 }
 
@@ -95,6 +98,10 @@ func (f *Firewall) Admit(cache *AdmitCache, owner string, a Admission) error {
 			err = errors.Join(err, fmt.Errorf("change %s: %w", c.chain, refused))
 		}
 	}
+
+	if err == nil {
+		cache.placed = cache.wanted
+	}
 	return err
 }
 
@@ -105,7 +112,7 @@ func (s *reader) hasExtensions() bool {
 	return !errors.Is(err, errors.ErrUnsupported)
 }
 
-// planAdmit returns the changes of the chains that are not up to date, and sets cache.Opened.
+// planAdmit returns the changes of the chains that are not up to date, and records its findings in the cache.
 func (f *Firewall) planAdmit(s *reader, cache *AdmitCache, owner string, a Admission) (changes []change, err error) {
 	s.owner = owner
 	bases, err := f.bases(s)
@@ -119,6 +126,7 @@ func (f *Firewall) planAdmit(s *reader, cache *AdmitCache, owner string, a Admis
 	}
 
 	var opened []Opening
+	var present, wanted []string
 	for _, b := range bases {
 		if b.hook != nft.Forward {
 			continue
@@ -133,6 +141,11 @@ func (f *Firewall) planAdmit(s *reader, cache *AdmitCache, owner string, a Admis
 			return nil, err
 		}
 
+		present = append(present, have.comments...)
+		for _, r := range slices.Concat(want.usual, want.rare) {
+			wanted = append(wanted, r.comment)
+		}
+
 		if len(want.usual) > 0 {
 			opened = append(opened, want.Opening)
 		}
@@ -141,7 +154,10 @@ func (f *Firewall) planAdmit(s *reader, cache *AdmitCache, owner string, a Admis
 		}
 	}
 
-	cache.Opened = opened
+	slices.Sort(present)
+	slices.Sort(wanted)
+	cache.Opened, cache.wanted = opened, wanted
+	cache.Untouched = slices.Equal(present, cache.placed)
 	return changes, nil
 }
 

@@ -2,6 +2,7 @@ package firewall
 
 import (
 	"fmt"
+	"net/netip"
 	"slices"
 	"strings"
 
@@ -47,6 +48,7 @@ func (f familyRules) admitStrangers(s *reader, forward baseChain, have []string)
 		}
 
 		d := Doubt{Protocol: protocolNames()[p.Protocol], Port: p.Port, PodPort: p.To.Port()}
+		d.PodCIDR = f.podCIDROf(p.To.Addr())
 		label := fmt.Sprintf("keeps %s/%d: ", d.Protocol, d.Port)
 		d.Kept = f.wasOpen(s.owner, label, have)
 		if d.Kept {
@@ -55,6 +57,16 @@ func (f familyRules) admitStrangers(s *reader, forward baseChain, have []string)
 		doubts = append(doubts, d)
 	}
 	return all, doubts, nil
+}
+
+// podCIDROf returns the Pod CIDR that has an IP, or the IP alone if its pod is from a former one.
+func (f familyRules) podCIDROf(ip netip.Addr) netip.Prefix {
+	for _, cidr := range f.PodCIDRs {
+		if cidr.Contains(ip) {
+			return cidr
+		}
+	}
+	return netip.PrefixFrom(ip, ip.BitLen())
 }
 
 // portsAt returns the host ports that have the protocol of an entrance.
