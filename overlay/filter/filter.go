@@ -449,6 +449,7 @@ func (f *Backend) open(l layout, do func(*table) error) error {
 	c.device = f.tunnel.device
 	c.sources, c.masqueradedNode = host.sources, host.masqueradedNode
 	c.trackInput, c.trackOutput = host.arriving != "", host.leaving != ""
+	c.anyAddress = host.translated
 
 	for _, id := range l.others {
 		if id.VNI == 0 {

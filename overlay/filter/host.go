@@ -18,10 +18,16 @@ import (
 
 // hostFacts are the properties of the host that the rules depend on.
 type hostFacts struct {
+	tunnelNeeds
+	sources         []sourceRoute
+	masqueradedNode netip.Addr // see tableConfig
+	revision        int        // counts the changes after the first check
+}
+
+// tunnelNeeds says what the host's own rules do with tunnel packets.
+type tunnelNeeds struct {
 	arriving, leaving string // why tunnel packets in that direction are tracked; "": they are not
-	sources           []sourceRoute
-	masqueradedNode   netip.Addr // see tableConfig
-	revision          int        // counts the changes after the first check
+	translated        bool   // a DNAT rule applies to those for other nodes
 }
 
 // sourceAddresses returns the addresses that the rules name as sources.
@@ -97,8 +103,8 @@ func (f *Backend) checkHost() bool {
 	}
 	_ = f.withRoutes(func(r *routes) error { // the targets report a namespace that cannot be read
 		if f.tracking == TrackWhenNeeded && !now.Before(h.firewallDue) {
-			if arriving, leaving, err := f.needsTracking(&h.cache, n, r); err == nil {
-				found.arriving, found.leaving = arriving, leaving
+			if needs, err := f.needsTracking(&h.cache, n, r); err == nil {
+				found.tunnelNeeds = needs
 			}
 			h.firewallDue = now.Add(h.cache.Rest)
 		}
@@ -110,7 +116,8 @@ func (f *Backend) checkHost() bool {
 	})
 
 	sameTracking := (found.arriving == "") == (before.arriving == "") && (found.leaving == "") == (before.leaving == "")
-	same := sameTracking && slices.Equal(found.sources, before.sources) && found.masqueradedNode == before.masqueradedNode
+	sameSources := slices.Equal(found.sources, before.sources) && found.masqueradedNode == before.masqueradedNode
+	same := sameTracking && sameSources && found.translated == before.translated
 	changed := !same && h.current.Load() != nil
 	if changed {
 		found.revision++
@@ -180,21 +187,25 @@ func untracked(p firewall.Packet) firewall.Packet {
 	return p
 }
 
-// needsTracking returns for each direction why the packets of the tunnel must be tracked, or "".
-func (f *Backend) needsTracking(cache *firewall.Cache, n *nodes, r *routes) (arriving, leaving string, err error) {
+// needsTracking evaluates the host's rules for the packets of the tunnel.
+func (f *Backend) needsTracking(cache *firewall.Cache, n *nodes, r *routes) (tunnelNeeds, error) {
 	if len(n.tunneled) == 0 || !f.encapsulates() {
-		return "", "", nil
+		return tunnelNeeds{}, nil
 	}
 
 	in, out := f.tunnelPackets(n, r)
 	results, err := f.firewall.Evaluate(cache, []firewall.Packet{in, untracked(in), out, untracked(out)})
 	if err != nil {
-		return "", "", err
+		return tunnelNeeds{}, err
 	}
 
 	// The results are in the order of the packets: in, in untracked, out and out untracked.
 	_, translated := f.requiredNAT(results[2], n, r, out.Out)
-	return statefulReason(results[0], results[1]), cmp.Or(translated, statefulReason(results[2], results[3])), nil
+	return tunnelNeeds{
+		arriving:   statefulReason(results[0], results[1]),
+		leaving:    cmp.Or(translated, statefulReason(results[2], results[3])),
+		translated: results[2].DNAT != "",
+	}, nil
 }
 
 // statefulReason returns why a tracked packet is more likely to pass than an untracked one, or "".

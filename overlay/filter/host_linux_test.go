@@ -189,6 +189,11 @@ func TestTheTunnelIsTrackedWhenTheHostNeedsIt(t *testing.T) {
 				s := newSite(t, filter.Config{})
 				s.b.ns.IP("address add 192.0.2.22/24 dev eth0")
 				s.a.ns.Run(strings.ReplaceAll(test.rules, "TOOL", tool))
+				if name == "DNAT" { // only a node with such a rule of its own accepts packets to its other addresses
+					s.a.ns.IP("address add 192.0.2.11/24 dev eth0")
+					s.b.ns.Run("ip route add 192.0.2.1 via 192.0.2.77; " +
+						tool + " -t nat -A OUTPUT -d 192.0.2.1 -j DNAT --to 192.0.2.11")
+				}
 				s.podsConnect("with the host's rules")
 				require.Contains(t, s.a.backend.Tracked(), test.reason)
 				require.Empty(t, s.a.obstacles())

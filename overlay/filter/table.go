@@ -37,6 +37,7 @@ type tableConfig struct {
 
 	address                 netip.Addr    // at which the node receives tunnel packets
 	otherAddress            netip.Addr    // at which it receives them from some nodes; may be invalid
+	anyAddress              bool          // nodes may send to any address of this host
 	uplink                  string        // the member of the set of uplinks that has address; may be empty
 	trackInput, trackOutput bool          // conntrack sees arriving and leaving tunnel packets
 	sources                 []sourceRoute // the first one that matches a packet applies
