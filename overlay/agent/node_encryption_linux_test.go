@@ -165,7 +165,7 @@ func TestWireGuardWithoutTheSteps(t *testing.T) {
 	c.start(t)
 
 	a.kill(t)
-	a.start(t, "-backend=wireguard")
+	a.start(t, "-backend=wireguard", podRangesFlag)
 	if a.hasWireGuard(t) {
 		a.awaitStatus(t, func(r report) bool { return len(r.Problems) == 1 && r.Problems[0].Kind == wireguard.NoKey })
 	} else {

@@ -30,7 +30,7 @@ func TestAFailedInstallOfWireGuardDelaysVXLANUntilPeersAnswer(t *testing.T) {
 	c.publish(t)
 	for _, h := range c.hosts {
 		h.flags = append(h.flags, "-wireguard-key-file", h.keyFile(), "-wireguard-userspace", h.path("missing"))
-		h.start(t, "-backend=wireguard")
+		h.start(t, "-backend=wireguard", podRangesFlag)
 		h.awaitNotReady(t, finding{Code: codes.WireGuardUnavailable})
 		h.stop(t)
 	}

@@ -86,7 +86,7 @@ func TestPodsOfTheFormerPluginAreReported(t *testing.T) {
 	old := h.runPod(t, "old")
 	h.stop(t)
 
-	h.start(t, flags...)
+	h.start(t, append(flags, "-plugin=bridge")...)
 	h.awaitOnlyFindings(t, finding{Code: codes.MixedPlugins, Text: []string{"cnikit-ptp"}})
 	awaitFileText(t, h.conflist(), "cnikit-bridge", 1)
 	bridged := h.runPod(t, "new")

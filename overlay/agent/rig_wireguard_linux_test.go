@@ -13,11 +13,13 @@ import (
 	"github.com/cnikit/cnikit/overlay/wireguard"
 )
 
+const podRangesFlag = "-wireguard-pod-ranges=10.244.0.0/16,fd00::/24"
+
 // newWireGuardCluster returns two hosts that can run both backends. wireguard-go stands in for a missing device.
 func newWireGuardCluster(t *testing.T) *cluster {
 	c := newWireGuardClusterWithoutRanges(t)
 	for _, h := range c.hosts {
-		h.flags = append(h.flags, "-wireguard-pod-ranges=10.244.0.0/16,fd00::/24")
+		h.flags = append(h.flags, podRangesFlag)
 	}
 	return c
 }

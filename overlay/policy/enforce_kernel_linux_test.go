@@ -20,7 +20,9 @@ import (
 	"github.com/cnikit/cnikit/internal/test/testenv"
 )
 
-func tableFor(c Cluster) layout { return layout{}.next(Compile("here", c), Config{Bridge: "br0"}) }
+func tableFor(c Cluster) layout {
+	return layout{}.next(Compile("here", c), Config{Bridge: "br0", SkipOwnNode: true})
+}
 
 // withoutElements returns all objects but the elements. A rule that is written again has another handle.
 func (r *testNode) withoutElements() []nft.Object {
