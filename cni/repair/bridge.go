@@ -294,18 +294,27 @@ func (s bridgeStore) restorePorts(ctx context.Context, host *netif.Namespace, wa
 		return nil
 	}
 
+	// A port loses its protection with its bridge, so the ports stay down until all of them have it again.
 	var errs []error
+	var joined []string
 	for _, port := range ports {
-		err := host.Named(port).SetPort(host.Named(s.name), *want.ports)
+		err := host.Named(port).SetDown()
 		if err == nil {
-			err = host.Named(port).SetUp()
+			err = host.Named(port).SetPort(host.Named(s.name), *want.ports)
 		}
+		if err == nil {
+			joined = append(joined, port)
+		}
+		errs = append(errs, unlessDeleted(err))
+	}
+	s.protectPorts(joined)
+
+	for _, port := range joined {
+		err := host.Named(port).SetUp()
 		if err == nil {
 			err = s.restoreHostRoutes(host, want, port)
 		}
-		if !errors.Is(err, netif.ErrNotFound) { // the pod may have been deleted
-			errs = append(errs, err)
-		}
+		errs = append(errs, unlessDeleted(err))
 	}
 
 	// Pods still have the MAC address of the old bridge in their caches.
@@ -317,6 +326,14 @@ func (s bridgeStore) restorePorts(ctx context.Context, host *netif.Namespace, wa
 		}
 	}
 	return errors.Join(errs...)
+}
+
+// unlessDeleted ignores the error for a pod that has been deleted meanwhile.
+func unlessDeleted(err error) error {
+	if errors.Is(err, netif.ErrNotFound) {
+		return nil
+	}
+	return err
 }
 
 // restoreHostRoutes adds the routes that the plugin gives a pod while the bridge of a former network has its subnet.

@@ -19,6 +19,7 @@ import (
 	"github.com/cnikit/cnikit/internal/codes"
 	"github.com/cnikit/cnikit/internal/test/rig"
 	"github.com/cnikit/cnikit/internal/test/testenv"
+	"github.com/cnikit/cnikit/reconcile"
 )
 
 const neighborsTable = "bridge cnikit_neighbors_pods"
@@ -410,6 +411,27 @@ func TestTheProtectionIsRepaired(t *testing.T) {
 			n.settle()
 			n.requireProtected(thief, victim, client)
 		}
+	})
+}
+
+// The target that protects ports comes later in the round, and pods send as soon as their ports are up.
+func TestPortsRejoinABridgeWithTheirProtection(t *testing.T) {
+	onAgentsBridge(t, func(t *testing.T, n *node) {
+		thief, victim, client := n.attach("thief"), n.attach("victim"), n.attach("client")
+		n.keep()()
+		n.ip("link del cni0")
+
+		keeper := repair.NewKeeper(repair.Config{Network: "pods", Bridge: "cni0"})
+		keeper.SetConflist(n.conflist, n.podCIDRs)
+		targets := slices.DeleteFunc(keeper.Targets(), func(t reconcile.Target) bool { return t.Name() == "bridge ports" })
+		engine, err := reconcile.New(reconcile.Options{Targets: targets, Resync: -1})
+		require.NoError(t, err)
+		keeper.SetPodCIDRs(n.podCIDRs, engine.Trigger)
+		rig.Background(t, engine.Run)
+
+		rig.Await(t, "the ports are protected", func() bool { return n.isProtected(thief, victim, client) })
+		rig.Settle(t, engine)
+		n.reach(client, thief, victim, n.far)
 	})
 }
 

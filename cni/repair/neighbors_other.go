@@ -15,3 +15,5 @@ type (
 func (neighborStore) withChanges(context.Context, func([]change) error) error {
 	return errors.ErrUnsupported
 }
+
+func (bridgeStore) protectPorts([]string) {}

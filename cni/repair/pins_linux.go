@@ -186,3 +186,26 @@ func (b *bridgeLook) forgetUnknownNeighbors() error {
 	}
 	return err
 }
+
+// protectPorts pins the MAC addresses of pods whose ports have rejoined the bridge, and stops the flooding to them. A
+// failure must not keep pods cut off, and the target for the ports then repeats the work and reports it.
+func (s bridgeStore) protectPorts(names []string) {
+	conn, err := nl.Open()
+	if err != nil {
+		return
+	}
+	defer conn.Close()
+
+	bridge, err := conn.Link(s.name)
+	if err != nil {
+		return
+	}
+
+	ends, _ := conn.FarEnds(s.name)
+	for _, end := range ends {
+		if slices.Contains(names, end.Name) && len(end.MAC) == len(neighbor.MAC{}) {
+			port := neighbor.Port{Name: end.Name, Index: end.Index, Bridge: bridge.Attrs().Index, MAC: neighbor.MAC(end.MAC)}
+			_ = neighbor.Protect(s.network, port)
+		}
+	}
+}
