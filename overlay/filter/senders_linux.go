@@ -42,8 +42,8 @@ func (t *table) excludeGuests(through ruleset.Chain) {
 }
 
 // excludeOtherAddresses drops tunnel packets to those addresses of this host that no node sends to. The other nodes
-// don't know them, and so let their guests reach them. If this host reaches its peers through DNAT rules, theirs may lead
-// to any of its addresses.
+// don't know them, and so let their guests reach them. If this host reaches its peers through DNAT rules, theirs may
+// lead to any of its addresses.
 func (t *table) excludeOtherAddresses(toNode ruleset.Chain) {
 	if !t.config.address.IsValid() || t.config.anyAddress {
 		return
