@@ -62,6 +62,28 @@ func TestAnUpgradeStopsAtPoliciesThatItMayNotRead(t *testing.T) {
 	}
 }
 
+func TestAnUpgradeDuringAnOutageKeepsTheFormerGate(t *testing.T) {
+	long(t)
+	r := newClusterPolicyRig(t)
+	r.startWithDefaultsOn(t, r.api, r.pluginFlags(t, "-network-policy-cluster=false")...)
+	r.awaitPage(t, strictProbe, "200 OK")
+	system, db := r.add("system/system"), r.add("shop/db")
+	r.stop(t)
+
+	r.api.endpoint.Down()
+	r.startWithDefaultsOn(t, r.api, r.pluginFlags(t)...)
+	r.awaitFinding(t, finding{Code: codes.PolicySourceError})
+	web := r.add("shop/web")
+	web.reach(t, db.ips[0])
+	marker := r.path("leases", ".cnikit-agent", "cnikit", "policy-cluster")
+	require.NoFileExists(t, marker, "the gate does not cover the cluster policies yet")
+
+	r.api.endpoint.Up()
+	r.awaitPage(t, strictProbe, "200 OK")
+	system.requireCutOff(t, web.ips[0], "by the cluster policy")
+	require.FileExists(t, marker)
+}
+
 func TestNewPodsWaitOnceACRDAppearsThatCannotBeRead(t *testing.T) {
 	long(t)
 	r := newClusterPolicyRig(t)

@@ -17,6 +17,7 @@ import (
 	"github.com/cnikit/cnikit/internal/wait"
 	"github.com/cnikit/cnikit/overlay"
 	"github.com/cnikit/cnikit/overlay/agent"
+	"github.com/cnikit/cnikit/overlay/agent/internal/cli"
 	"github.com/cnikit/cnikit/overlay/agent/internal/conflist"
 	"github.com/cnikit/cnikit/overlay/agent/internal/status"
 	"github.com/cnikit/cnikit/overlay/agent/kube"
@@ -83,6 +84,7 @@ func (s *settings) startEnforcing(n *agent.Node) (_ agent.Hooks, err error) {
 		}
 	}
 	p.gate = newGate(n, p.enforcer, p.publisher, o)
+	p.gate.tiersRequested = s.flags != nil && cli.Given(s.flags, "network-policy-cluster")
 	p.enforcer.SetCatchUp(p.gate.catchUp)
 
 	blockers := &status.Poll{Read: p.blockers, Changed: n.Refresh}

@@ -32,8 +32,12 @@ func flagThatReads(resource string) string {
 	return "-network-policy"
 }
 
-// lacksTiers reports whether cluster policies that the gate doesn't know may select any namespace.
-func (g *gate) lacksTiers() bool { return g.awaitsTiers.Load() || g.unreadTiers.Load() }
+// lacksTiers reports whether all new pods must wait for cluster policies that the gate doesn't know. If only the
+// default has turned these on, the former agent's gate holds until the API server answers: nobody has relied on them
+// yet, and an upgrade during an outage must not stop all pods.
+func (g *gate) lacksTiers() bool {
+	return g.unreadTiers.Load() || (g.tiersRequested && g.awaitsTiers.Load())
+}
 
 // setUnreadTiers makes all new pods wait while the agent may not read the cluster policies. Running pods keep their
 // rules.

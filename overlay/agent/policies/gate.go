@@ -53,9 +53,10 @@ type gate struct {
 	podsChanged chan struct{} // asks for a sync that trusts the anti-spoofing tables
 	reported    chan struct{} // the agent has a new status, so the isolation of pods may have changed
 
-	wasIdle     atomic.Bool
-	awaitsTiers atomic.Bool // the gate file does not cover cluster policies, and they are not listed yet
-	unreadTiers atomic.Bool // the cluster has their CRD, but the agent may not read them
+	wasIdle        atomic.Bool
+	tiersRequested bool        // the operator has passed -network-policy-cluster
+	awaitsTiers    atomic.Bool // the gate file does not cover cluster policies, and they are not listed yet
+	unreadTiers    atomic.Bool // the cluster has their CRD, but the agent may not read them
 
 	mu       sync.Mutex
 	loaded   bool

@@ -150,15 +150,15 @@ func tieredPath(c agent.Config) string {
 	return filepath.Join(conflist.RemoteDir(c.DataDir, c.Network), "policy-cluster")
 }
 
-// writeFile updates the gate file and its marker. If the file should cover cluster policies but does not, it is
-// removed, so that all new pods wait until those are listed.
+// writeFile updates the gate file and its marker. It removes the file while all new pods must wait for the cluster
+// policies.
 func (g *gate) writeFile() error {
 	switch {
 	case g.lacksTiers():
 		return removeFile(remote.GatePath(g.socket))
 	case !g.known():
 		return nil
-	case !g.tiered:
+	case !g.tiered || g.awaitsTiers.Load():
 		return errors.Join(removeFile(tieredPath(g.config)), g.gatedNamespaces().Write(g.socket))
 	}
 
