@@ -440,13 +440,16 @@ func (f *Backend) inNetNS(do func() error) error { return netns.Within(f.netNS, 
 // open runs a function with the table, whose rules also cover other tunnels and their devices.
 func (f *Backend) open(l layout, do func(*table) error) error {
 	c := f.config
-	host := f.host.facts()
+	c.device = f.tunnel.device
+
 	c.blockBits = l.blocks
-	c.address, c.otherAddress, c.uplink = l.address, l.otherAddress, l.uplink
+	c.address, c.otherAddress = l.address, l.otherAddress
+	c.uplink = l.uplink
 	c.podCIDRs, c.podRanges = l.podCIDRs, l.podRanges
 	c.hasConntrack = l.hasConntrack
 	c.translatedTo = l.translatedTo
-	c.device = f.tunnel.device
+
+	host := f.host.facts()
 	c.sources, c.masqueradedNode = host.sources, host.masqueradedNode
 	c.trackInput, c.trackOutput = host.arriving != "", host.leaving != ""
 	c.anyAddress = host.translated

@@ -201,18 +201,24 @@ func (f *clusterFeed) watchServedAPI(ctx context.Context, o servedAPI) {
 	case o.hidden:
 		retryStart(ctx, f.discover, f.reportPolicies)
 	case o.guessed:
-		for {
-			for _, version := range clusterVersions() {
-				f.watchVersion(ctx, version, apierrors.IsNotFound)
-				if ctx.Err() != nil {
-					return
-				}
-			}
-			f.clearClusterPolicies()
-			wait.Sleep(ctx, guessPause+rand.N(guessPause))
-		}
+		f.guessVersion(ctx)
 	default:
 		f.clearClusterPolicies()
+	}
+}
+
+// guessVersion watches whichever version the server has, until ctx ends.
+func (f *clusterFeed) guessVersion(ctx context.Context) {
+	for {
+		for _, version := range clusterVersions() {
+			f.watchVersion(ctx, version, apierrors.IsNotFound)
+			if ctx.Err() != nil {
+				return
+			}
+		}
+
+		f.clearClusterPolicies()
+		wait.Sleep(ctx, guessPause+rand.N(guessPause))
 	}
 }
 
