@@ -1,14 +1,18 @@
 package netif_test
 
 import (
+	"bytes"
 	"context"
 	"fmt"
 	"io/fs"
 	"net"
 	"net/netip"
+	"os"
+	"runtime"
 	"testing"
 	"time"
 
+	"github.com/stretchr/testify/assert"
 	"github.com/stretchr/testify/require"
 	"github.com/vishvananda/netlink"
 
@@ -115,4 +119,66 @@ func TestWaysOut(t *testing.T) {
 		_, err = again.Link("mark")
 		return err
 	}))
+}
+
+// TestKeptNetlinkHandle uses the handle on a thread of the node, as an undo function would.
+func TestKeptNetlinkHandle(t *testing.T) {
+	uses := map[string]func(*netlink.Handle){
+		"returns": func(*netlink.Handle) {},
+		"closes":  (*netlink.Handle).Close,
+		"panics":  func(*netlink.Handle) { panic("on purpose") },
+	}
+	for name, use := range uses {
+		t.Run("the function "+name, func(t *testing.T) {
+			node, pod := newSpace(t), newSpace(t)
+			uplink := node.addLink(t, "eth0")
+			pod.addLink(t, "eth0")
+			before, inPod := node.state(t), pod.state(t)
+
+			var kept *netlink.Handle
+			func() {
+				defer func() { _ = recover() }()
+				require.NoError(t, pod.Netlink(func(h *netlink.Handle) error {
+					kept = h
+					use(h)
+					return nil
+				}))
+			}()
+
+			// The node's next socket gets the number of the closed descriptor.
+			require.NoError(t, node.Netlink(func(*netlink.Handle) error {
+				_, generic := kept.GenlFamilyList()
+				assert.Error(t, generic, "generic netlink")
+				assert.Error(t, kept.ConntrackTableFlush(netlink.ConntrackTable), "netfilter")
+				assert.Error(t, kept.XfrmPolicyFlush(), "xfrm")
+				assert.Error(t, kept.LinkDel(uplink), "route netlink")
+				return nil
+			}))
+			require.Equal(t, before, node.state(t))
+			require.Equal(t, inPod, pod.state(t))
+		})
+	}
+}
+
+// An open socket would keep the namespace of a deleted pod alive, with its interfaces.
+func TestNetlinkLeavesNoSocket(t *testing.T) {
+	pod := newSpace(t)
+	sockets := func() (count int) {
+		require.NoError(t, pod.Do(func() error {
+			table, err := os.ReadFile("/proc/thread-self/net/netlink")
+			count = bytes.Count(table, []byte("\n"))
+			return err
+		}))
+		return count
+	}
+	before := sockets()
+
+	var kept *netlink.Handle
+	require.NoError(t, pod.Netlink(func(h *netlink.Handle) error {
+		kept = h
+		require.Equal(t, before+1, sockets())
+		return nil
+	}))
+	require.Equal(t, before, sockets())
+	runtime.KeepAlive(kept)
 }
