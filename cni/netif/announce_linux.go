@@ -5,7 +5,9 @@ import (
 	"fmt"
 	"net"
 	"net/netip"
+	"slices"
 
+	"github.com/vishvananda/netlink"
 	"golang.org/x/sys/unix"
 )
 
@@ -35,8 +37,8 @@ func (i Interface) Announce(addrs ...netip.Addr) error {
 // interface runs and has its addresses; earlier, the first announcement is lost without an error.
 //
 // AnnounceChanges is faster than [Interface.Announce], which waits for the kernel to close a
-// socket, but it removes the neighbor entries of the interface, including permanent ones. It falls back
-// to Announce if the driver does not take a MAC address, as with ipvlan.
+// socket, but the interface has to resolve its neighbors again. It falls back to Announce if the
+// interface has permanent neighbor entries, or if the driver does not take a MAC address, as with ipvlan.
 // An interface without ARP has nothing to announce.
 func (i Interface) AnnounceChanges() error {
 	link, err := i.Link()
@@ -56,11 +58,19 @@ func (i Interface) AnnounceChanges() error {
 		return fmt.Errorf("announce addresses of %q: %w", link.Name, err)
 	}
 
-	// The kernel treats even the same MAC address as a change, and sends the announcements.
-	if err := i.in.conn.SetMAC(device, link.MAC); err == nil {
+	// The kernel treats even the same MAC address as a change: it sends the announcements, and flushes all neighbors.
+	if i.mayFlushNeighbors(link.Index) && i.in.conn.SetMAC(device, link.MAC) == nil {
 		return nil
 	}
 	return i.announceIfUseful(has)
+}
+
+// mayFlushNeighbors reports whether the kernel could learn each of the interface's neighbor entries again.
+func (i Interface) mayFlushNeighbors(index int) bool {
+	neighbors, err := i.in.conn.Neighbors(index, netlink.FAMILY_ALL)
+	return err == nil && !slices.ContainsFunc(neighbors, func(n netlink.Neigh) bool {
+		return n.State&netlink.NUD_PERMANENT != 0
+	})
 }
 
 // announceIfUseful calls Announce, unless the interface does not use ARP.

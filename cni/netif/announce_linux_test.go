@@ -61,6 +61,20 @@ func TestAnnounce(t *testing.T) {
 	}
 }
 
+// Some networks give their pods a permanent entry for the gateway, which nobody would answer for.
+func TestAnnounceChangesKeepsPermanentNeighbors(t *testing.T) {
+	for _, gateway := range []string{"169.254.1.1", "fe80::1"} {
+		node, pod := newSpace(t), newSpace(t)
+		link := plug(t, node, pod, "veth1", "10.1.0.2/24", "fd00::2/64")
+		mac := net.HardwareAddr{2, 9, 9, 9, 9, 9}
+		entry := &netlink.Neigh{LinkIndex: link.Index, IP: net.ParseIP(gateway), HardwareAddr: mac}
+		require.NoError(t, pod.nl.SetNeighbor(entry))
+
+		require.NoError(t, pod.announceChanges(nil))
+		require.Equal(t, mac.String(), macOf(t, pod, link.Index, gateway))
+	}
+}
+
 // A path below /proc/sys/net is slow on a node with many containers.
 func TestIPv4DoesNotUseProcSys(t *testing.T) {
 	node, pod := newSpace(t), newSpace(t)
