@@ -89,15 +89,22 @@ func routeFromTypes(from *types.Route) (Route, error) {
 	}, nil
 }
 
-// ToTypes converts to a result of containernetworking/cni, which has no place for
-// unknown keys. The conversion shares no memory with r; nil converts to nil.
+// ToTypes converts to a result of containernetworking/cni, which has no place for unknown keys. That type exists since
+// version 1.0.0, so an older result gets the newest version; GetAsVersion converts it back. The conversion shares no
+// memory with r; nil converts to nil.
 func (r *Result) ToTypes() *types100.Result {
 	if r == nil {
 		return nil
 	}
 
+	// Their converters choose a type assertion by the version, and panic if it is not that of the type.
+	version := types100.ImplementedSpecVersion
+	if r.CNIVersion == "1.0.0" || r.CNIVersion == "1.1.0" {
+		version = r.CNIVersion
+	}
+
 	dns := r.DNS.clone()
-	t := &types100.Result{CNIVersion: r.CNIVersion, DNS: types.DNS{
+	t := &types100.Result{CNIVersion: version, DNS: types.DNS{
 		Nameservers: dns.Nameservers, Domain: dns.Domain, Search: dns.Search, Options: dns.Options,
 	}}
 	for _, from := range r.Interfaces {
