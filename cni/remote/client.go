@@ -26,8 +26,8 @@ type Client struct {
 	Wait time.Duration
 
 	// Timeout is the time that the agent has to answer ADD, CHECK and GC. Default 1 min. The agent's
-	// handler gets this deadline, or an earlier deadline of the context. CHECK of IPAM and notices gets
-	// at most two seconds, unless the agent is vital.
+	// handler gets this deadline, or an earlier deadline of the context. CHECK gives up sooner, as the
+	// package comment explains, unless the agent is vital.
 	Timeout time.Duration
 
 	// QueueLimit is the number of DELs that may wait for the agent; more fail with code 11. Default 4096.

@@ -49,9 +49,10 @@ func TestErrorOfHandlerArrivesOnce(t *testing.T) {
 	want := &cni.Error{CNIVersion: "1.1.0", Code: cni.CodeTryAgain, Msg: "busy", Details: "very"}
 	c, r := newClient(t), &recorder{then: func(context.Context, cni.Invocation) error { return want }}
 	start(t, c, server.Server{Plugin: r})
-	for _, command := range []cni.Command{add, del, check, status, gc} {
+	for _, command := range []cni.Command{add, del, status, gc} {
 		require.Equal(t, want, call(t, c.Handler(), command, "a"))
 	}
+	require.Equal(t, want, call(t, c.Handler(), check, "a", `"agent":{"vital":true}`))
 	require.Len(t, r.calls(), 5)
 	require.Empty(t, queued(c), "the runtime repeats a failed DEL")
 }
@@ -64,12 +65,13 @@ func TestAgentAway(t *testing.T) {
 	} {
 		c := hasty(newClient(t))
 		prepare(c)
-		for command, code := range map[cni.Command]cni.Code{add: 11, gc: 11, check: 50, status: 50} {
+		for command, code := range map[cni.Command]cni.Code{add: 11, gc: 11, status: 50} {
 			err := call(t, c.Handler(), command, "a")
 			requireCode(t, err, code, text)
 			require.ErrorContains(t, err, "the node agent at "+c.Socket)
 		}
 		requireCode(t, call(t, c.Handler(), status, "", `"agent":{"vital":true}`), 51, text)
+		requireCode(t, call(t, c.Handler(), check, "a", `"agent":{"vital":true}`), 51, text)
 		require.NoError(t, call(t, c.Handler(), del, "a"))
 		require.Len(t, queued(c), 1)
 	}
@@ -79,16 +81,16 @@ func TestAgentAway(t *testing.T) {
 	require.JSONEq(t, `{"cniVersion":"1.1.0","supportedVersions":["1.0.0"]}`, string(out))
 }
 
-func TestCheckOfADelegateDoesNotNeedTheAgent(t *testing.T) {
+func TestCheckDoesNotNeedTheAgent(t *testing.T) {
 	unready := server.Server{
-		IPAM: &recorder{}, Notices: &server.Notices{Dir: t.TempDir()},
+		Plugin: &recorder{}, IPAM: &recorder{}, Notices: &server.Notices{Dir: t.TempDir()},
 		Ready: func(context.Context) error { return cni.Errorf(51, "no tunnel") },
 	}
 	for name, prepare := range map[string]func(*testing.T, remote.Client){
 		"absent":          func(*testing.T, remote.Client) {},
 		"frozen":          func(t *testing.T, c remote.Client) { listen(t, c) },
 		"not ready":       func(t *testing.T, c remote.Client) { start(t, c, unready) },
-		"without service": func(t *testing.T, c remote.Client) { start(t, c, server.Server{Plugin: &recorder{}}) },
+		"without service": func(t *testing.T, c remote.Client) { start(t, c, server.Server{MTU: func() int { return 0 }}) },
 	} {
 		t.Run(name, func(t *testing.T) {
 			t.Parallel()
@@ -99,8 +101,30 @@ func TestCheckOfADelegateDoesNotNeedTheAgent(t *testing.T) {
 			require.Error(t, call(t, hasty(c).Notices(), check, "a", withResult, `"agent":{"vital":true}`))
 			require.NoError(t, call(t, hasty(c).IPAM(), check, "a", withResult))
 			require.NoError(t, call(t, c.Notices(), check, "a", withResult))
+			require.NoError(t, call(t, c.Handler(), check, "a", withResult))
 		})
 	}
+}
+
+// Nothing else checks the attachment of a plugin that runs wholly in the agent.
+func TestCheckOfAWholePluginWaitsForAnAgentThatResponds(t *testing.T) {
+	t.Parallel()
+	c, asked := newClient(t), make(chan struct{}, 1)
+	start(t, c, server.Server{
+		MTU: func() int {
+			asked <- struct{}{}
+			return 0
+		},
+		Plugin: &recorder{then: func(ctx context.Context, _ cni.Invocation) error {
+			select {
+			case <-asked: // the plugin has become impatient
+			case <-ctx.Done():
+			}
+			return errors.New("eth0 is down")
+		}},
+	})
+
+	require.ErrorContains(t, call(t, c.Handler(), check, "a", withResult), "eth0 is down")
 }
 
 func TestAddWaitsForStartAndReadiness(t *testing.T) {
@@ -123,7 +147,7 @@ func TestNotReady(t *testing.T) {
 		c, r := newClient(t), &recorder{}
 		start(t, c, server.Server{Plugin: r, Ready: func(context.Context) error { return reason }})
 		requireCode(t, call(t, c.Handler(), add, "a", `"agent":{"wait":"10ms"}`), 11, "is not ready (no tunnel)")
-		requireCode(t, call(t, c.Handler(), check, "a"), code, "no tunnel")
+		requireCode(t, call(t, c.Handler(), check, "a", `"agent":{"vital":true,"wait":"10ms"}`), code, "no tunnel")
 		requireCode(t, call(t, c.Handler(), status, ""), code, "no tunnel")
 		require.NoError(t, call(t, c.Handler(), del, "a"))
 		require.NoError(t, call(t, c.Handler(), gc, ""))

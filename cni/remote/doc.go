@@ -11,13 +11,13 @@
 //
 // # Without the agent
 //
-// ADD and GC wait five seconds for the agent and then fail with code 11; CHECK and STATUS fail with code 50, or 51 for
-// a [Client.Vital] agent. DEL succeeds: it is stored beside the socket, and the agent runs it later. Keep the socket on
-// a disk, not below /run, so that these DELs survive a reboot.
+// ADD and GC wait five seconds for the agent and then fail with code 11; STATUS fails with code 50, or 51 for a
+// [Client.Vital] agent. DEL succeeds: it is stored beside the socket, and the agent runs it later. Keep the socket on a
+// disk, not below /run, so that these DELs survive a reboot.
 //
-// CHECK of [Client.IPAM] and [Client.Notices] is an exception, unless the agent is vital, because a runtime may kill a
-// container that fails it. It succeeds at once if the agent is down or not ready, after two seconds if the agent does
-// not answer, and if the handler fails with code 11, 50 or 51.
+// CHECK fails like STATUS only if the agent is vital, because a runtime may kill a container that fails it. Otherwise
+// it succeeds if the agent is down or not ready, if the handler fails with code 11, 50 or 51, and if no answer comes
+// within two seconds. [Client.Handler] then waits on, up to Client.Timeout, if the agent still answers other requests.
 //
 // The plugin never repeats an ADD that a handler may have received. A handler's other errors reach the runtime
 // unchanged, even for DEL, and a panic becomes code 999. Logs and the standard error of delegates stay in the agent.

@@ -25,7 +25,7 @@
 //
 // While [Server].Ready fails, ADD gets code 11 after the plugin's wait, and CHECK and STATUS get code 50, or 51 if the
 // error has that code. DEL and GC are served. If the agent lacks the requested service, ADD and GC get code 7, CHECK
-// and STATUS get code 50, and DEL is queued. Package remote lets CHECK of IPAM and notices succeed in these cases.
+// and STATUS get code 50, and DEL is queued. Unless the agent is vital, package remote lets such a CHECK succeed.
 //
 // # Limits
 //
