@@ -1,7 +1,6 @@
 package bridge
 
 import (
-	"context"
 	"errors"
 	"fmt"
 	"time"
@@ -30,24 +29,6 @@ func Plugin() cni.Plugin[Config] {
 
 		Timeout: timeout,
 	}
-}
-
-// status reports whether an ADD could succeed, as far as this can be checked now.
-func status(ctx context.Context, a *pair.Attachment, r *cni.Request[Config]) error {
-	if err := a.CheckReady(ctx); err != nil {
-		return cni.Errorf(cni.CodeNotAvailable, "%w", err)
-	}
-	if err := checkBridge(a.Node, r.Config); err != nil {
-		return cni.Errorf(cni.CodeNotAvailable, "%w", err)
-	}
-	if r.Config.hasVLANs() {
-		if err := a.Node.CheckVLANFiltering(); err != nil {
-			return cni.Errorf(cni.CodeNotAvailable, "%w", r.Config.explainFiltering(err))
-		}
-	}
-
-	next := attachment{Attachment: a, config: r.Config}
-	return a.Status(ctx, next.fitsBridge)
 }
 
 // checkBridge refuses an interface that cannot serve as the bridge.

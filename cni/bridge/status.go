@@ -1,10 +1,31 @@
 package bridge
 
 import (
+	"context"
 	"errors"
 
+	"github.com/cnikit/cnikit/cni"
+	"github.com/cnikit/cnikit/cni/internal/pair"
 	"github.com/cnikit/cnikit/cni/netif"
 )
+
+// status reports whether an ADD could succeed, as far as this can be checked now.
+func status(ctx context.Context, a *pair.Attachment, r *cni.Request[Config]) error {
+	if err := a.CheckReady(ctx); err != nil {
+		return cni.Errorf(cni.CodeNotAvailable, "%w", err)
+	}
+	if err := checkBridge(a.Node, r.Config); err != nil {
+		return cni.Errorf(cni.CodeNotAvailable, "%w", err)
+	}
+	if r.Config.hasVLANs() {
+		if err := a.Node.CheckVLANFiltering(); err != nil {
+			return cni.Errorf(cni.CodeNotAvailable, "%w", r.Config.explainFiltering(err))
+		}
+	}
+
+	next := attachment{Attachment: a, config: r.Config}
+	return a.Status(ctx, next.fitsBridge)
+}
 
 // fitsBridge makes the checks of join for STATUS, without changing anything. A bridge that does not exist yet fits.
 func (a *attachment) fitsBridge() error {

@@ -191,3 +191,19 @@ func EnableBridgeNetfilter(bridge string) error {
 		data.AddRtAttr(unix.IFLA_BR_NF_CALL_IP6TABLES, flag(true))
 	})
 }
+
+// Floods reports whether a bridge copies the unicast frames for unknown MAC addresses to this port.
+func (c *Conn) Floods(port netlink.Link) (bool, error) {
+	attrs, err := c.attrsOf("get bridge port", port)
+	floods := attrs.Get(unix.IFLA_LINKINFO, nlsys.IFLA_INFO_SLAVE_DATA, nlsys.IFLA_BRPORT_UNICAST_FLOOD)
+	return bytes.Equal(floods, flag(true)), err
+}
+
+// SetFlooding sets what [Conn.Floods] reports. The port gets broadcast and multicast either way.
+func (c *Conn) SetFlooding(port netlink.Link, on bool) error {
+	return c.onLink("set flooding of bridge port", port, func(l netlink.Link) error {
+		settings := nlsys.NewRtAttr(unix.IFLA_PROTINFO|unix.NLA_F_NESTED, nil)
+		settings.AddRtAttr(nlsys.IFLA_BRPORT_UNICAST_FLOOD, flag(on))
+		return c.changeLink(unix.RTM_SETLINK, unix.AF_BRIDGE, l, settings)
+	})
+}

@@ -255,3 +255,8 @@ func describe(l netlink.Link) string {
 	}
 	return fmt.Sprintf("with index %d", l.Attrs().Index)
 }
+
+// SetGroup puts a link into a group, which firewall rules can match.
+func (c *Conn) SetGroup(l netlink.Link, group int) error {
+	return c.setLink("set group of link", l, intAttr(unix.IFLA_GROUP, group))
+}

@@ -120,6 +120,12 @@ func (c *Conn) SetFDB(n *netlink.Neigh) error {
 	return c.write("set forwarding entry", describeNeighbor(n), func() error { return c.plain.NeighSet(&entry) })
 }
 
+// AddFDB is [Conn.SetFDB], but fails with [ErrExists] if the MAC address has an entry.
+func (c *Conn) AddFDB(n *netlink.Neigh) error {
+	entry := fdbEntry(n)
+	return c.write("add forwarding entry", describeNeighbor(n), func() error { return c.plain.NeighAdd(&entry) })
+}
+
 // DelFDB deletes a forwarding entry. An absent entry or link is not an error.
 func (c *Conn) DelFDB(n *netlink.Neigh) error {
 	entry := fdbEntry(n)
