@@ -125,7 +125,7 @@ func TestWaysOut(t *testing.T) {
 func TestKeptNetlinkHandle(t *testing.T) {
 	uses := map[string]func(*netlink.Handle){
 		"returns": func(*netlink.Handle) {},
-		"closes":  (*netlink.Handle).Close,
+		"closes":  func(h *netlink.Handle) { h.Close() },
 		"panics":  func(*netlink.Handle) { panic("on purpose") },
 	}
 	for name, use := range uses {
