@@ -349,11 +349,11 @@ func TestChainAsADelegate(t *testing.T) {
 		}.Execute(t.Context(), "pool", cni.Invocation{
 			Command: cni.CommandStatus, Config: []byte(network("1.1.0")),
 		})
-		require.ErrorContains(t, err, "plugin not found")
+		require.ErrorContains(t, err, "plugin missing")
 		assert.NotErrorIs(t, err, cni.ErrPluginNotFound)
 		_, err = cni.Chain(missing{}).Handle(t.Context(),
 			cni.Invocation{Command: cni.CommandStatus, Config: []byte(network("1.1.0"))})
-		require.ErrorContains(t, err, "plugin not found")
+		require.ErrorContains(t, err, "plugin missing")
 		assert.NotErrorIs(t, err, cni.ErrPluginNotFound)
 	})
 }

@@ -94,7 +94,7 @@ func TestDelegateAdd(t *testing.T) {
 		}, nil, []string{"ADD pool", "DEL pool"}, cni.CodeNotAvailable, "empty pool"},
 		"a missing plugin has nothing to delete": {func(cni.Command) ([]byte, error) {
 			return nil, fmt.Errorf("x: %w", cni.ErrPluginNotFound)
-		}, nil, []string{"ADD pool"}, cni.CodeInvalidConfig, "plugin not found"},
+		}, nil, []string{"ADD pool"}, cni.CodeInvalidConfig, "plugin missing"},
 		"null is not a result": {func(cni.Command) ([]byte, error) { return []byte("null"), nil }, nil,
 			[]string{"ADD pool", "DEL pool"}, cni.CodeDecode, "the document: is null, want an object"},
 		"empty output is not a result": {func(cni.Command) ([]byte, error) { return nil, nil }, nil,
@@ -236,13 +236,13 @@ func TestMissingDelegateOfAPluginThatRan(t *testing.T) {
 			var e *cni.Error
 			require.ErrorAs(t, err, &e)
 			assert.Equal(t, cni.CodeInvalidConfig, e.Code)
-			assert.Contains(t, e.Msg, "plugin not found")
+			assert.Contains(t, e.Msg, "plugin missing")
 			assert.Empty(t, next.calls, "another plugin must not answer for one that ran")
 		})
 	}
 	t.Run("nor to a direct caller of the handler", func(t *testing.T) {
 		_, err := p.Handler().Handle(context.Background(), inv)
-		require.ErrorContains(t, err, "plugin not found")
+		require.ErrorContains(t, err, "plugin missing")
 		assert.NotErrorIs(t, err, cni.ErrPluginNotFound)
 	})
 	t.Run("a delegate that ran is deleted", func(t *testing.T) {
@@ -256,7 +256,7 @@ func TestMissingDelegateOfAPluginThatRan(t *testing.T) {
 		outer.Delegates = cni.Builtin{"test": p.Handler()}
 		outer.Add = func(ctx context.Context, r *request) (*cni.Result, error) { return r.Delegate("test").Add(ctx) }
 		_, err := outer.Handler().Handle(context.Background(), inv)
-		require.ErrorContains(t, err, "plugin not found")
+		require.ErrorContains(t, err, "plugin missing")
 		assert.Equal(t, []cni.Command{cni.CommandDel}, commands)
 	})
 }

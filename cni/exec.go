@@ -16,6 +16,7 @@ import (
 	"syscall"
 	"time"
 
+	"github.com/cnikit/cnikit/internal/callbacks"
 	"github.com/cnikit/cnikit/internal/names"
 	"github.com/cnikit/cnikit/internal/wait"
 )
@@ -33,7 +34,11 @@ func (b Builtin) Execute(ctx context.Context, plugin string, inv Invocation) ([]
 	if !ok {
 		return nil, fmt.Errorf("execute plugin %q: %w: it is not built in", plugin, ErrPluginNotFound)
 	}
+
 	out, err := h.Handle(ctx, inv)
+	if !callbacks.HistoryOf(ctx).DelFailed { // see errorForRuntime
+		err = inv.Command.reworded(err)
+	}
 	return out, maskNotFound(err)
 }
 
@@ -105,7 +110,7 @@ func (x Exec) Execute(ctx context.Context, plugin string, inv Invocation) ([]byt
 
 	run, err := x.start(ctx, path, inv, cancel)
 	if err != nil {
-		return nil, fmt.Errorf("execute plugin %q: %w", plugin, err)
+		return nil, inv.Command.reworded(fmt.Errorf("execute plugin %q: %w", plugin, err))
 	}
 
 	waitErr := run.wait(ctx)
@@ -313,7 +318,7 @@ func (r *run) outcome(ctx context.Context, err error, inv Invocation) ([]byte, e
 	if text := r.stderr.String(); text != "" {
 		e.addDetail("standard error: " + text)
 	}
-	return nil, e
+	return nil, inv.Command.reworded(e)
 }
 
 // exitError returns the exit status with the tail of standard error.

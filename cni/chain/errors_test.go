@@ -24,7 +24,7 @@ func TestPluginErrorAsTypesError(t *testing.T) {
 	}{
 		"the plugin's own": {&cni.Error{Code: 101, Msg: "pool is full"}, 101, "pool is full"},
 		"a timeout":        {context.DeadlineExceeded, 11, prefix + "context deadline exceeded"},
-		"a missing plugin": {cni.ErrPluginNotFound, 7, prefix + "plugin not found"},
+		"a missing plugin": {cni.ErrPluginNotFound, 7, prefix + "plugin missing"},
 	} {
 		var theirs *types.Error
 		require.ErrorAs(t, fmt.Errorf("attach: %w", l.failure(cni.CommandAdd, 0, c.cause)), &theirs, name)

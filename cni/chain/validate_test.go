@@ -48,7 +48,7 @@ func TestValidate(t *testing.T) {
 			plugins: map[string]script{},
 			want: []string{
 				`a:1:23: warning: name="net": is also the network name in b.conf`, "net/1.conf:1:2: error: invalid character",
-				"net/2.conf:1:2: error: type=7", `net/3.conf:1:3: error: execute plugin "absent": plugin not found`,
+				"net/2.conf:1:2: error: type=7", `net/3.conf:1:3: error: execute plugin "absent": plugin missing`,
 			},
 		},
 		"plugins": {
