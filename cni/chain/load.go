@@ -19,7 +19,7 @@ import (
 const maxConfig = confdir.MaxFile
 
 // ErrNetworkNotFound reports that the files of a directory do not contain a network.
-var ErrNetworkNotFound = errors.New("network not found")
+var ErrNetworkNotFound = errors.New("no such network")
 
 // Load reads the network configuration at path. Unless loadOnlyInlinedPlugins is set, it appends drop-in plugins: the
 // *.conf files, sorted by name, in the sibling directory that is named after the network. An invalid drop-in is an

@@ -107,8 +107,8 @@ DIR/good.conf:1:1: warning: cniVersion="": is missing; it defaults to 0.1.0; wri
 run-network: DIR/bad.conflist is not valid
 `, h.run(1, "validate", "-path=", bad, good))
 	h.run(0, "validate", "-path=", good)
-	assert.Contains(t, h.run(1, "validate", good), `DIR/good.conf:1:18: error: execute plugin "absent": plugin not found`)
-	assert.Contains(t, h.run(1, "status", "good"), "plugin not found")
+	assert.Contains(t, h.run(1, "validate", good), `DIR/good.conf:1:18: error: execute plugin "absent": plugin missing`)
+	assert.Contains(t, h.run(1, "status", "good"), "plugin missing")
 	assert.NoDirExists(t, h.path("cache"))
 }
 
@@ -125,5 +125,5 @@ func TestCommandLine(t *testing.T) {
 		assert.Contains(t, h.run(2, strings.Fields(line)...), want)
 	}
 	assert.Contains(t, h.run(0, "-help"), "validate FILE...")
-	assert.Contains(t, h.run(1, "del", "pods", "web"), "network not found")
+	assert.Contains(t, h.run(1, "del", "pods", "web"), "no such network")
 }
