@@ -25,7 +25,7 @@ import (
 const (
 	noCapabilities  = "the request must not carry capabilities (section 3, Deriving request configuration)"
 	alwaysRuntime   = "runtimeConfig is always inserted (the same section)"
-	reservedIsOurs  = "a stored runtimeConfig, prevResult or cni.dev/ key would speak for the runtime"
+	reservedIsOurs  = "a stored prevResult or cni.dev/ key would speak for the runtime; STATUS and GC have no runtimeConfig"
 	exactNumbers    = "unknown fields pass unchanged (section 1); libcni takes numbers through float64"
 	losslessResults = "a later plugin gets the whole result of an earlier plugin; " +
 		"libcni drops keys that its types do not have"
@@ -86,7 +86,6 @@ func compareCommands(t *testing.T, peer libcni) {
 			want: map[string]string{
 				`ADD a: cni.dev/x: libcni 1, chain nothing`:                       reservedIsOurs,
 				`ADD a: prevResult: libcni {"stored":true}, chain nothing`:        reservedIsOurs,
-				`ADD a: runtimeConfig: libcni {"mac":"stored"}, chain {}`:         reservedIsOurs,
 				`ADD a: big: libcni 9007199254740992, chain 9007199254740993`:     exactNumbers,
 				`STATUS a: cni.dev/x: libcni 1, chain nothing`:                    reservedIsOurs,
 				`STATUS a: prevResult: libcni {"stored":true}, chain nothing`:     reservedIsOurs,

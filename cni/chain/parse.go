@@ -242,6 +242,19 @@ func (p parser) plugins(o ordered.Object) []Plugin {
 	return plugins
 }
 
+// reservedKey says what becomes of a member of a plugin's entry that only the runtime should set. It returns "" for
+// any other member.
+func reservedKey(m ordered.Member) string {
+	isRuntimeConfig := m.Key == "runtimeConfig"
+	switch {
+	case isRuntimeConfig && document.Kind(m.Value) == document.Object:
+		return ", whose values override it"
+	case isRuntimeConfig, m.Key == "prevResult", strings.HasPrefix(strings.ToLower(m.Key), reservedPrefix):
+		return " and is not passed to the plugin"
+	}
+	return ""
+}
+
 // plugin parses the keys that the runtime needs from one plugin's configuration, in any letter case. It warns about
 // keys that are reserved for the runtime.
 func (p parser) plugin(config ordered.Object) Plugin {
@@ -249,10 +262,10 @@ func (p parser) plugin(config ordered.Object) Plugin {
 	spelled := map[string]string{}
 	for i, m := range o {
 		written := config[i].Key
-		if m.Key == "runtimeConfig" || m.Key == "prevResult" || strings.HasPrefix(strings.ToLower(m.Key), reservedPrefix) {
+		if effect := reservedKey(m); effect != "" {
 			p.warn(&cni.FieldError{
 				Key: document.Short(written), Value: m.Value,
-				Reason: "is reserved for the runtime and is not passed to the plugin", Fix: "remove it",
+				Reason: "is reserved for the runtime" + effect, Fix: "remove it",
 			}, written)
 		} else if earlier, ok := spelled[m.Key]; ok && earlier != written { // exact duplicates are reported elsewhere
 			p.check(givenTwice(m.Key, m.Value), written)

@@ -92,8 +92,40 @@ func TestRequestLastWordIsTheRuntimes(t *testing.T) {
 	assert.Equal(t, "1.1.0", decoded.CNIVersion)
 	assert.Equal(t, "pods", decoded.Name)
 	assert.Nil(t, decoded.PrevResult)
-	assert.Empty(t, decoded.RuntimeConfig)
+	assert.Equal(t, map[string]any{"mac": "stored"}, decoded.RuntimeConfig)
 	assert.Nil(t, decoded.Valid)
+}
+
+func TestRuntimeConfigInTheList(t *testing.T) {
+	const written = `{"portMappings":[9007199254740993],"Mac":"written"}`
+	for name, test := range map[string]struct {
+		entry    string
+		provided map[string]any
+		want     string
+	}{
+		"alone":             {`"runtimeConfig":` + written, nil, written},
+		"in another case":   {`"RuntimeCONFIG":` + written, nil, written},
+		"beside undeclared": {`"runtimeConfig":` + written, map[string]any{"portMappings": 1}, written},
+		"overridden by key": {
+			`"runtimeConfig":` + written, map[string]any{"mac": "given"}, `{"portMappings":[9007199254740993],"mac":"given"}`,
+		},
+		"no object": {`"runtimeConfig":[1]`, map[string]any{"mac": "given"}, `{"mac":"given"}`},
+	} {
+		t.Run(name, func(t *testing.T) {
+			k, a := newKit(t, false, map[string]script{"a": nil}), pod()
+			l := parsed(t, `{"cniVersion":"1.0.0","name":"net","type":"scripted-a","capabilities":{"mac":true},`+test.entry+`}`)
+			a.Capabilities = test.provided
+			_, err := k.Add(t.Context(), l, a)
+			require.NoError(t, err)
+			require.NoError(t, k.Check(t.Context(), l, a))
+			require.NoError(t, k.Del(t.Context(), l, a))
+
+			require.Len(t, k.seen(), 3)
+			for _, c := range k.seen() {
+				assert.Equal(t, test.want, c.key(t, "runtimeConfig"), c.String())
+			}
+		})
+	}
 }
 
 func TestRequestDoesNotChangeTheList(t *testing.T) {
