@@ -128,7 +128,7 @@ func TestRestartAfterAFailedDel(t *testing.T) {
 		require.ErrorIs(t, k.Check(t.Context(), l, a), ErrIncomplete)
 	})
 
-	t.Run("with WriteLibcni", func(t *testing.T) {
+	t.Run("with LibcniDirs", func(t *testing.T) {
 		k, results := writingLibcni(t, failingWith(cni.CodeInternal))
 		a := Attachment{ContainerID: "c1", NetNS: filepath.Join(t.TempDir(), "c1"), IfName: "eth0"}
 		for range 2 {
@@ -154,7 +154,9 @@ func TestRestartAfterAFailedDel(t *testing.T) {
 		_, err := k.Add(t.Context(), conflist(t, "1.0.0", "a"), a)
 		require.NoError(t, err)
 		assert.Equal(t, []string{"DEL a", "ADD a"}, k.order())
-		assert.NoFileExists(t, filepath.Join(k.LibcniDirs[0], "results/net-c1-eth0"),
-			"libcni would take the old addresses for the container's")
+
+		now, err := readLibcni(filepath.Join(k.LibcniDirs[0], "results/net-c1-eth0"))
+		require.NoError(t, err)
+		assert.Equal(t, "[10.0.0.2/24]", fmt.Sprint(now.addresses()), "libcni must not get the old addresses")
 	})
 }

@@ -124,17 +124,13 @@ func ExampleRunner_node() {
 }
 
 // A runtime that replaces libcni takes over its containers, and lets libcni take the new ones after a rollback.
-func ExampleRunner_writeLibcni() {
+func ExampleRunner_libcniDirs() {
 	list, err := chain.LoadNetwork("/etc/cni/net.d", "pods")
 	if err != nil {
 		panic(err)
 	}
 
-	runner := chain.Runner{
-		Path:        []string{"/opt/cni/bin"},
-		LibcniDirs:  []string{"/var/lib/cni"},
-		WriteLibcni: true,
-	}
+	runner := chain.Runner{Path: []string{"/opt/cni/bin"}, LibcniDirs: []string{"/var/lib/cni"}}
 	pod := chain.Attachment{ContainerID: "web", NetNS: "/run/netns/web", IfName: "eth0"}
 	if _, err := runner.Add(context.Background(), list, pod); err != nil {
 		panic(err)

@@ -99,6 +99,11 @@ func makeDir(dir string) error {
 	return nil
 }
 
+// isReadOnly reports whether a write has failed because of the mount or the permissions.
+func isReadOnly(err error) bool {
+	return errors.Is(err, syscall.EROFS) || errors.Is(err, fs.ErrPermission)
+}
+
 // readDir lists a directory of a cache; a missing directory is empty.
 func readDir(dir string) ([]fs.DirEntry, error) {
 	files, err := os.ReadDir(dir)

@@ -159,7 +159,7 @@ func (x run) sweep() error {
 	x.sweepLocks()
 
 	errs := []error{sweepDir(x.cache().dir, temporaryPattern), sweepDir(x.dir(versionsDir), temporaryPattern)}
-	for _, dir := range x.LibcniDirs { // also without WriteLibcni, which may have been set earlier
+	for _, dir := range x.LibcniDirs { // each may have been the first at some time
 		errs = append(errs, sweepDir(dir, sharedTemporaryPattern))
 		errs = append(errs, sweepDir(string(libcniCacheIn(dir)), sharedTemporaryPattern))
 	}

@@ -172,7 +172,7 @@ func TestGCKeepsAttachmentThatIsAddedAgain(t *testing.T) {
 	t.Run("CacheDir", func(t *testing.T) {
 		testGCKeepsAttachmentThatIsAddedAgain(t, newKit(t, false, map[string]script{"a": nil}))
 	})
-	t.Run("WriteLibcni", func(t *testing.T) {
+	t.Run("LibcniDirs", func(t *testing.T) {
 		k, _ := writingLibcni(t, map[string]script{"a": nil})
 		testGCKeepsAttachmentThatIsAddedAgain(t, k)
 	})

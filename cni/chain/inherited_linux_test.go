@@ -22,12 +22,11 @@ type multus struct {
 	file, text string
 }
 
-func newMultus(t *testing.T, writeLibcni bool) *multus {
+func newMultus(t *testing.T) *multus {
 	m := &multus{plugin: script{}}
 	m.text = fmt.Sprintf(`[{"Bytes":%s},{"Bytes":%s}]`, storedConfig("net"), storedConfig("other"))
 	m.kit = newKit(t, false, map[string]script{"a": m.plugin})
 	m.LibcniDirs = []string{writeFiles(t, map[string]string{"c1": m.text})}
-	m.WriteLibcni = writeLibcni
 	m.file = filepath.Join(m.LibcniDirs[0], "c1")
 
 	path := filepath.Join(t.TempDir(), "c1")
@@ -53,18 +52,10 @@ func TestAddOfANetworkThatMultusHasListed(t *testing.T) {
 		return
 	}
 	testenv.Kernel(t, testenv.Veth)
-	for _, writeLibcni := range []bool{false, true} {
-		t.Run(fmt.Sprint("WriteLibcni=", writeLibcni), func(t *testing.T) {
-			testAddOfANetworkThatMultusHasListed(t, writeLibcni)
-		})
-	}
-}
-
-func testAddOfANetworkThatMultusHasListed(t *testing.T, writeLibcni bool) {
 	l, refusal := conflist(t, "1.0.0", "a"), reply{Code: cni.CodeInternal, Msg: "no"}
 
 	t.Run("a pod's life", func(t *testing.T) {
-		m := newMultus(t, writeLibcni)
+		m := newMultus(t)
 		require.NoError(t, m.add(l, m.eth0))
 		require.NoError(t, m.add(otherNetwork(t), m.net1))
 		require.NoError(t, m.Check(t.Context(), l, m.eth0))
@@ -81,13 +72,13 @@ func testAddOfANetworkThatMultusHasListed(t *testing.T, writeLibcni bool) {
 		assert.Empty(t, m.keys())
 	})
 	t.Run("a failed ADD leaves no record", func(t *testing.T) {
-		m := newMultus(t, writeLibcni)
+		m := newMultus(t)
 		m.plugin[cni.CommandAdd] = refusal
 		require.ErrorAs(t, m.add(l, m.eth0), new(*PluginError))
 		assert.Empty(t, namesIn(t, m.cache().dir))
 	})
 	t.Run("after a failed rollback", func(t *testing.T) {
-		m := newMultus(t, writeLibcni)
+		m := newMultus(t)
 		m.plugin[cni.CommandAdd], m.plugin[cni.CommandDel] = refusal, refusal
 		require.ErrorAs(t, m.add(l, m.eth0), new(*RollbackError))
 
@@ -97,7 +88,7 @@ func testAddOfANetworkThatMultusHasListed(t *testing.T, writeLibcni bool) {
 	})
 	t.Run("after a reboot", func(t *testing.T) {
 		for _, next := range []*List{l, otherNetwork(t)} {
-			m := newMultus(t, writeLibcni)
+			m := newMultus(t)
 			require.NoError(t, m.add(l, m.eth0))
 
 			mountNamespace(t, m.eth0.NetNS)
@@ -106,11 +97,11 @@ func testAddOfANetworkThatMultusHasListed(t *testing.T, writeLibcni bool) {
 		}
 	})
 	t.Run("the file assumes another network for the interface", func(t *testing.T) {
-		m := newMultus(t, writeLibcni)
+		m := newMultus(t)
 		require.NoError(t, m.add(otherNetwork(t), m.eth0))
 	})
 	t.Run("the interface exists", func(t *testing.T) {
-		m := newMultus(t, writeLibcni)
+		m := newMultus(t)
 		mountNamespace(t, m.eth0.NetNS, ownMAC)
 		require.ErrorIs(t, m.add(l, m.eth0), ErrAttached)
 		require.ErrorIs(t, m.add(otherNetwork(t), m.eth0), ErrAttached)
@@ -118,7 +109,7 @@ func testAddOfANetworkThatMultusHasListed(t *testing.T, writeLibcni bool) {
 	})
 	t.Run("a damaged file knows the attachment too", func(t *testing.T) {
 		for _, name := range []string{"attachments/net@c1@eth0.json", "results/net-c1-eth0"} {
-			m := newMultus(t, writeLibcni)
+			m := newMultus(t)
 			m.CacheDir = writeFiles(t, map[string]string{name: ""})
 			m.LibcniDirs = append(m.LibcniDirs, m.CacheDir)
 			require.ErrorIs(t, m.add(l, m.eth0), ErrAttached)

@@ -74,8 +74,9 @@ func (c libcniCache) remove(k key) error {
 	return disk.Remove(c.path(k))
 }
 
-// errNameUnavailable reports that libcni's name for a file is taken or too long.
-var errNameUnavailable = errors.New("libcni's file name is not available")
+// errLibcniUnavailable reports that libcni's cache cannot take a file: we may not write there, or the name is taken or
+// too long.
+var errLibcniUnavailable = errors.New("libcni's cache is not available")
 
 // create stores a finished ADD, and returns when it is on disk. It never replaces a file, which would be another
 // attachment's.
@@ -85,8 +86,27 @@ func (c libcniCache) create(r record) error {
 		return err
 	}
 
-	// libcni takes every file here for an attachment, whatever its name, but it skips directories.
 	path := c.path(r.key())
+	switch err := c.link(path, data); {
+	case errors.Is(err, fs.ErrExist):
+		return fmt.Errorf("%w: %s exists", errLibcniUnavailable, path)
+	case errors.Is(err, syscall.ENAMETOOLONG):
+		return fmt.Errorf("%w: %s is too long", errLibcniUnavailable, path)
+	case isReadOnly(err), errors.Is(err, errors.ErrUnsupported): // a file system without hard links reports either
+		return fmt.Errorf("%w: %w", errLibcniUnavailable, err)
+	case err != nil:
+		return err
+	}
+	return disk.SyncDir(string(c))
+}
+
+// link makes a whole file appear at path, unless the name exists.
+func (c libcniCache) link(path string, data []byte) error {
+	if err := makeDir(string(c)); err != nil {
+		return err
+	}
+
+	// libcni takes every file here for an attachment, whatever its name, but it skips directories.
 	staging, err := os.MkdirTemp(string(c), sharedTemporaryPattern)
 	if err != nil {
 		return disk.HideTemporary(path, err)
@@ -99,15 +119,7 @@ func (c libcniCache) create(r record) error {
 	}
 
 	// Unlike a rename, a link fails if the name exists. No lock covers that: the other attachment has its own.
-	switch err := os.Link(staged, path); {
-	case errors.Is(err, fs.ErrExist):
-		return fmt.Errorf("%w: %s exists", errNameUnavailable, path)
-	case errors.Is(err, syscall.ENAMETOOLONG):
-		return fmt.Errorf("%w: %s is too long", errNameUnavailable, path)
-	case err != nil:
-		return disk.HideTemporary(path, err)
-	}
-	return disk.SyncDir(string(c))
+	return disk.HideTemporary(path, os.Link(staged, path))
 }
 
 const libcniKind = "cniCacheV1"

@@ -95,8 +95,9 @@ func newModel(t *testing.T, seed int) *model {
 		owners: map[string]key{}, latest: map[key]attempt{}, results: map[key]attempt{},
 	}
 	m.Executor = m
-	m.LibcniDirs = []string{t.TempDir()}
-	m.WriteLibcni = seed%2 == 1
+	if seed%2 == 1 {
+		m.LibcniDirs = []string{t.TempDir()}
+	}
 	m.sameMAC = seed%5 == 3
 	switch seed % 3 {
 	case 1: // as before Linux 5.14

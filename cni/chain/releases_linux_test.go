@@ -65,11 +65,8 @@ func TestRollBackAfterAFailedRestart(t *testing.T) {
 	}
 	runNetwork := runNetworkOf(t, testenv.LastRelease(t))
 
-	for _, writeLibcni := range []bool{false, true} {
-		o := newOutage(t, func(k *kit, a Attachment) {
-			k.WriteLibcni = writeLibcni
-			firstAdd(k, a)
-		})
+	for _, attach := range []func(*kit, Attachment){firstAddInCacheDir, firstAdd} {
+		o := newOutage(t, attach)
 		old := newKit(t, true, map[string]script{"a": nil, "b": nil})
 		old.CacheDir = o.CacheDir
 

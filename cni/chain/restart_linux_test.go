@@ -80,6 +80,14 @@ func firstAdd(k *kit, a Attachment) {
 	require.NoError(k.t, err)
 }
 
+// firstAddInCacheDir is firstAdd before the runtime has set LibcniDirs.
+func firstAddInCacheDir(k *kit, a Attachment) {
+	dirs := k.LibcniDirs
+	k.LibcniDirs = nil
+	firstAdd(k, a)
+	k.LibcniDirs = dirs
+}
+
 // libcniAdd writes a file of libcni.
 func libcniAdd(file string) func(*kit, Attachment) {
 	return func(k *kit, _ Attachment) {
@@ -94,12 +102,9 @@ func TestFailedRestartKeepsTheResult(t *testing.T) {
 		return
 	}
 	for name, attach := range map[string]func(*kit, Attachment){
-		"CacheDir": firstAdd,
-		"WriteLibcni": func(k *kit, a Attachment) {
-			k.WriteLibcni = true
-			firstAdd(k, a)
-		},
-		"libcni": libcniAdd(libcniFile("net", "c1")),
+		"CacheDir":   firstAddInCacheDir,
+		"LibcniDirs": firstAdd,
+		"libcni":     libcniAdd(libcniFile("net", "c1")),
 	} {
 		t.Run(name, func(t *testing.T) { testFailedRestartKeepsTheResult(t, attach) })
 	}

@@ -21,11 +21,10 @@ import (
 
 // The tests in internal/test/interop roll back to the real libraries. These tests have the rare cases.
 
-// writingLibcni returns a kit with WriteLibcni, and libcni's directory of results, which does not exist yet.
+// writingLibcni returns a kit with LibcniDirs, and libcni's directory of results, which does not exist yet.
 func writingLibcni(t *testing.T, plugins map[string]script) (k *kit, results string) {
 	k = newKit(t, false, plugins)
 	k.LibcniDirs = []string{filepath.Join(t.TempDir(), "cni"), t.TempDir()}
-	k.WriteLibcni = true
 	return k, filepath.Join(k.LibcniDirs[0], "results")
 }
 
@@ -42,11 +41,12 @@ func namesIn(t *testing.T, dir string) (names []string) {
 func TestWriteLibcni(t *testing.T) {
 	k, results := writingLibcni(t, map[string]script{"a": nil})
 	l := conflist(t, "1.0.0", "a")
-	k.WriteLibcni = false
+	dirs := k.LibcniDirs
+	k.LibcniDirs = nil
 	require.NoError(t, k.attach(t.Context(), l, "earlier"))
 	assert.NoDirExists(t, results)
 
-	k.WriteLibcni = true
+	k.LibcniDirs = dirs
 	require.NoError(t, k.attach(t.Context(), l, "later"))
 	require.NoError(t, k.Check(t.Context(), l, Attachment{ContainerID: "earlier", IfName: "eth0"}))
 	require.NoError(t, k.GC(t.Context(), l, []cni.Attachment{
@@ -61,7 +61,6 @@ func TestWriteLibcni(t *testing.T) {
 	require.NoError(t, err)
 	assert.Equal(t, os.FileMode(0o600), file.Mode())
 
-	k.WriteLibcni = false
 	assert.Equal(t, []string{"net/earlier/eth0", "net/later/eth0"}, k.keys())
 	require.NoError(t, k.GC(t.Context(), l, nil))
 	assert.Empty(t, k.keys())
@@ -81,24 +80,7 @@ func TestWriteLibcniFormat(t *testing.T) {
 	golden(t, "libcni-cache.json", regexp.MustCompile(`"nonce":"[0-9a-f]+"`).ReplaceAll(data, []byte(`"nonce":"random"`)))
 }
 
-func TestWriteLibcniNeedsADirectory(t *testing.T) {
-	for _, dirs := range [][]string{nil, {""}} {
-		l := abc(t, "1.0.0")
-		k := added(t, false, l, map[string]script{"a": nil, "b": nil, "c": nil})
-		k.WriteLibcni, k.LibcniDirs = true, dirs
-
-		for _, err := range []error{k.attach(t.Context(), l, "c2"), k.Status(t.Context(), l)} {
-			var field *cni.FieldError
-			require.ErrorAs(t, err, &field)
-			assert.Equal(t, "WriteLibcni", field.Key)
-			require.ErrorContains(t, err, "LibcniDirs")
-		}
-		assert.Empty(t, k.order())
-		require.NoError(t, k.Del(t.Context(), l, pod()), "containers can still stop")
-	}
-}
-
-// The plugins and the caller see the same with and without the option, even after the drop-ins have changed.
+// The plugins and the caller see the same with and without LibcniDirs, even after the drop-ins have changed.
 func TestWriteLibcniChangesNoRequest(t *testing.T) {
 	all := supports("0.4.0", "1.0.0", "1.1.0")
 	for name, test := range map[string]struct {
@@ -122,7 +104,9 @@ func TestWriteLibcniChangesNoRequest(t *testing.T) {
 
 			play := func(option bool) (story []any) {
 				k, results := writingLibcni(t, map[string]script{"a": all, "b": test.b, "c": all, "d": all})
-				k.WriteLibcni = option
+				if !option {
+					k.LibcniDirs = nil
+				}
 				for _, l := range []*List{then, now} {
 					a := pod()
 					a.Args = cni.Args{{Key: "K", Value: "v=<w>"}}
@@ -209,7 +193,12 @@ func TestWriteLibcniAfterAFailure(t *testing.T) {
 	})
 	t.Run("the result cannot be written", func(t *testing.T) {
 		k, results := writingLibcni(t, map[string]script{"a": nil})
-		k.Executor = hook{k.Executor, func(context.Context, cni.Invocation) { require.NoError(t, os.RemoveAll(results)) }}
+		k.Executor = hook{k.Executor, func(_ context.Context, inv cni.Invocation) {
+			require.NoError(t, os.RemoveAll(results))
+			if inv.Command == cni.CommandAdd {
+				require.NoError(t, os.Symlink("absent/results", results))
+			}
+		}}
 		require.ErrorContains(t, k.attach(t.Context(), l, "c1"), "write libcni's cache file of net/c1/eth0")
 		assert.Equal(t, []string{"ADD a", "DEL a"}, k.order())
 		assert.Empty(t, k.keys())

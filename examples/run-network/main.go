@@ -135,7 +135,8 @@ func (t *tool) flags() *flag.FlagSet {
 	f.Func("path", "`directories` with plugins, separated by colons (default $CNI_PATH, or /opt/cni/bin)",
 		directories(&t.runner.Path))
 	f.StringVar(&t.runner.CacheDir, "cache", chain.DefaultCacheDir, "`directory` for attachments and locks")
-	f.Func("libcni", "cache `directories` of libcni and Multus to take over, such as /var/lib/cni:/var/lib/cni/multus",
+	f.Func("libcni", "cache `directories` of libcni and Multus to take over, such as /var/lib/cni:/var/lib/cni/multus; "+
+		"new results go to the first",
 		directories(&t.runner.LibcniDirs))
 	f.DurationVar(&t.runner.Timeout, "timeout", chain.DefaultTimeout, "time limit for each call of a plugin")
 	f.IntVar(&t.runner.Retries, "retries", 3, "number of retries after code 11 (try again later)")
