@@ -121,7 +121,7 @@ func TestCaches(t *testing.T) {
 	assert.Equal(t, all, n.leases(t))
 }
 
-// A runtime with WriteLibcni leaves a directory among libcni's files if it is killed while it stores a result.
+// A runtime with LibcniDirs leaves a directory among libcni's files if it is killed while it stores a result.
 func TestStagingDirectory(t *testing.T) {
 	n := newNode(t)
 	n.add(t, "a")

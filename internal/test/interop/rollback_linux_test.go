@@ -34,11 +34,9 @@ func (s *stage) list() *chain.List {
 	return l
 }
 
-// addForLibcni attaches the container through cni/chain with WriteLibcni.
+// addForLibcni attaches the container through cni/chain, with LibcniDirs.
 func (s *stage) addForLibcni() {
-	r := s.runner()
-	r.WriteLibcni = true
-	_, err := r.Add(s.t.Context(), s.list(), chain.Attachment{
+	_, err := s.runner().Add(s.t.Context(), s.list(), chain.Attachment{
 		ContainerID: "c1", NetNS: s.netns, IfName: "eth0", Args: cni.Args{{Key: "IgnoreUnknown", Value: "1"}},
 		Capabilities: map[string]any{
 			"portMappings": []map[string]any{{"hostPort": 8080, "containerPort": 80, "protocol": "tcp"}},
@@ -92,7 +90,6 @@ func TestRollBack(t *testing.T) {
 			// The other direction, for a container that libcni starts after the rollback.
 			s.do("add")
 			r := s.runner()
-			r.WriteLibcni = true
 			pod := chain.Attachment{ContainerID: "c1", IfName: "eth0"}
 			require.NoError(t, r.Check(t.Context(), s.list(), pod))
 			require.NoError(t, r.Del(t.Context(), s.list(), pod))
