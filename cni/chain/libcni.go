@@ -86,6 +86,11 @@ func (c libcniCache) create(r record) error {
 		return err
 	}
 
+	// The ADD has gone ahead even if it could not create the directory.
+	if err := makeDir(string(c)); isReadOnly(err) {
+		return fmt.Errorf("%w: %w", errLibcniUnavailable, err)
+	}
+
 	path := c.path(r.key())
 	switch err := c.link(path, data); {
 	case errors.Is(err, fs.ErrExist):
@@ -102,10 +107,6 @@ func (c libcniCache) create(r record) error {
 
 // link makes a whole file appear at path, unless the name exists.
 func (c libcniCache) link(path string, data []byte) error {
-	if err := makeDir(string(c)); err != nil {
-		return err
-	}
-
 	// libcni takes every file here for an attachment, whatever its name, but it skips directories.
 	staging, err := os.MkdirTemp(string(c), sharedTemporaryPattern)
 	if err != nil {
