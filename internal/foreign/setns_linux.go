@@ -1,0 +1,7 @@
+//go:build !amd64 && !386
+
+package foreign
+
+import "syscall"
+
+const sysSetns = syscall.SYS_SETNS

@@ -1,0 +1,3 @@
+package foreign
+
+const sysSetns = 346 // package syscall lacks it on this architecture

@@ -1,0 +1,3 @@
+package foreign
+
+const sysSetns = 308 // package syscall lacks it on this architecture
