@@ -25,6 +25,13 @@ func added(t *testing.T, executed bool, l *List, plugins map[string]script) *kit
 	return k
 }
 
+// runningPod is pod with a path that does not show the container as dead.
+func runningPod() Attachment {
+	a := pod()
+	a.NetNS = os.DevNull
+	return a
+}
+
 func abc(t *testing.T, version string) *List {
 	return parsed(t, `{"cniVersion":"`+version+`","name":"net","plugins":[
 		{"type":"scripted-a","capabilities":{"mac":true}},{"type":"scripted-b"},{"type":"scripted-c"}]}`)
@@ -74,7 +81,7 @@ func testDel(t *testing.T, executed bool) {
 	t.Run("error/halts and keeps the cache", func(t *testing.T) {
 		l := abc(t, "1.1.0")
 		k := added(t, executed, l, failing)
-		err := k.Del(t.Context(), l, pod())
+		err := k.Del(t.Context(), l, runningPod())
 		requireFailureOfB(t, err, cni.CommandDel, "b is stuck")
 		require.Equal(t, []string{"DEL c", "DEL b"}, k.order())
 		cached, err := k.Cached(l)
@@ -85,7 +92,7 @@ func testDel(t *testing.T, executed bool) {
 		l := abc(t, "1.1.0")
 		k := added(t, executed, l, failing)
 		k.BestEffortDel = true
-		err := k.Del(t.Context(), l, pod())
+		err := k.Del(t.Context(), l, runningPod())
 		require.ErrorContains(t, err, "b is stuck")
 		require.ErrorContains(t, err, "a is stuck")
 		require.ErrorAs(t, err, new(*cni.Error))
@@ -243,12 +250,12 @@ func TestConfigurationOfTheAdd(t *testing.T) {
 		a := script{cni.CommandDel: {Code: cni.CodeInternal, Msg: "stuck"}}
 		k := added(t, false, then, map[string]script{"a": a, "b": nil, "c": nil, "d": nil})
 		delete(k.Executor.(cni.Builtin), "scripted-b")
-		require.ErrorIs(t, k.Del(t.Context(), then, pod()), cni.ErrPluginNotFound)
+		require.ErrorIs(t, k.Del(t.Context(), then, runningPod()), cni.ErrPluginNotFound)
 		assert.Equal(t, []string{"DEL c"}, k.order())
-		require.ErrorContains(t, k.Del(t.Context(), now, pod()), "stuck", "another failure still counts")
+		require.ErrorContains(t, k.Del(t.Context(), now, runningPod()), "stuck", "another failure still counts")
 		assert.Equal(t, []string{"DEL c", "DEL a"}, k.order())
 		clear(a)
-		require.NoError(t, k.Del(t.Context(), now, pod()))
+		require.NoError(t, k.Del(t.Context(), now, runningPod()))
 		assert.Equal(t, []string{"DEL c", "DEL a", "DEL d"}, k.order())
 		assert.Empty(t, k.keys())
 	})

@@ -38,6 +38,7 @@ type hostRefs struct {
 	netns    string
 	identity *identity // nil: the writer of the record did not store it
 	ifName   string
+	index    int // of the interface in the namespace; 0: unknown
 	mac      string
 	ips      []cni.IP
 	hostEnd  string // the host interface that may be its veth or netkit peer
@@ -46,7 +47,7 @@ type hostRefs struct {
 // hostRefs extracts what identifies the attachment on the host. It assumes that a result lists the host end of a
 // pair directly before the container's interface.
 func (r *record) hostRefs() hostRefs {
-	f := hostRefs{netns: r.NetNS, identity: r.Identity, ifName: r.IfName}
+	f := hostRefs{netns: r.NetNS, identity: r.Identity, ifName: r.IfName, index: r.IfIndex}
 	result, err := r.parsed()
 	if err != nil { // the ADD is incomplete
 		return f

@@ -130,7 +130,9 @@ func (x run) deleteStale(ctx context.Context, entries []entry, valid []cni.Attac
 // deleteCached runs DEL for a cached attachment with the parameters of its ADD.
 func (x run) deleteCached(ctx context.Context, e entry, cached []entry) error {
 	x.call = call{key: e.key}.fillFromCache(e.record)
-	x.call.netns = pathForDel(e.record, cached)
+	d := x.deletion(e.record, "")
+	d.others = func() ([]entry, error) { return cached, nil }
+	x.call.netns = pathForDel(d)
 	x.BestEffortDel = true
 
 	if e.err != nil {
@@ -154,9 +156,10 @@ func (x run) sendGC(ctx context.Context, valid json.RawMessage) error {
 	return errors.Join(errs...)
 }
 
-// sweep removes the lock files and temporary files of killed processes.
+// sweep removes the lock files and temporary files of killed processes, and the notes about interfaces that are gone.
 func (x run) sweep() error {
 	x.sweepLocks()
+	x.notes().Sweep()
 
 	errs := []error{sweepDir(x.cache().dir, temporaryPattern), sweepDir(x.dir(versionsDir), temporaryPattern)}
 	for _, dir := range x.LibcniDirs { // each may have been the first at some time

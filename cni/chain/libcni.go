@@ -145,6 +145,7 @@ type libcniExtension struct {
 	CNIVersion string          `json:"cniVersion"`       // of the ADD
 	Config     json.RawMessage `json:"config,omitempty"` // the list of the ADD, if libcni gets a changed one
 	Identity   *identity       `json:"netnsIdentity,omitempty"`
+	IfIndex    int             `json:"ifIndex,omitempty"`
 	Nonce      string          `json:"nonce"`
 }
 
@@ -158,7 +159,7 @@ func encodeLibcni(r record) ([]byte, error) {
 	f := libcniRecord{
 		Kind: libcniKind, NetworkName: r.Network, ContainerID: r.ContainerID, IfName: r.IfName, NetNS: r.NetNS,
 		Config: r.Config, CapabilityArgs: r.Capabilities, Result: r.Result,
-		Extension: &libcniExtension{CNIVersion: r.CNIVersion, Identity: r.Identity, Nonce: r.Nonce},
+		Extension: &libcniExtension{CNIVersion: r.CNIVersion, Identity: r.Identity, IfIndex: r.IfIndex, Nonce: r.Nonce},
 	}
 	for _, arg := range r.args {
 		f.CNIArgs = append(f.CNIArgs, [2]string{arg.Key, arg.Value})
@@ -230,6 +231,7 @@ func (f libcniRecord) record() *record {
 	r.CNIVersion = ours.CNIVersion
 	r.Result = labeled(f.Result, ours.CNIVersion)
 	r.Identity = ours.Identity
+	r.IfIndex = ours.IfIndex
 	r.Nonce = ours.Nonce
 	if ours.Config != nil {
 		r.Config = ours.Config

@@ -22,9 +22,11 @@ import (
 )
 
 // TestModel lets containers start, crash, reuse namespaces and IDs, and be deleted or collected, while their plugin
-// fails and the runtime is killed. It checks two promises:
+// fails and the runtime is killed. It checks three promises:
 //
-//   - Neither GC nor a DEL without a path removes the interface of another cached container.
+//   - No DEL removes the interface of another cached attachment, whether it has the caller's path or the cached one,
+//     and whether it comes from Del, GC or a rollback.
+//   - No DEL removes a stranger's interface that the attachment's last ADD has found.
 //   - A result stays until a DEL has succeeded with it, or its container has started again.
 //
 // A failure prints the history. To repeat it, name the subtest, and set CNIKIT_SCALE high enough to reach its seed.
@@ -77,13 +79,14 @@ type model struct {
 	omitted       *regexp.Regexp // what the records lack; nil if they are whole
 	sameMAC       bool           // all interfaces have one MAC address, as a NIC does that is handed on
 
-	mood     mood
-	pathless bool // the running operation is GC or a DEL without a path
+	mood mood
 
 	attempts attempt
 	owners   map[string]key  // by the alias of an interface
 	latest   map[key]attempt // the interfaces of earlier ADDs belong to nobody
 	results  map[key]attempt // that must be in the cache
+	paths    map[key]string  // of the last ADD
+	found    map[key]string  // the alias of the interface that the last ADD has found
 }
 
 var _ cni.Executor = (*model)(nil)
@@ -93,6 +96,7 @@ func newModel(t *testing.T, seed int) *model {
 		kit: newKit(t, false, nil), t: t, rand: rand.New(rand.NewPCG(uint64(seed), 0)),
 		dir: t.TempDir(), aliasDir: filepath.Join(t.TempDir(), "alias"),
 		owners: map[string]key{}, latest: map[key]attempt{}, results: map[key]attempt{},
+		paths: map[key]string{}, found: map[key]string{},
 	}
 	m.Executor = m
 	if seed%2 == 1 {
@@ -140,7 +144,7 @@ func (m *model) step() {
 	path := filepath.Join(pick(m, m.dir, m.aliasDir), slot)
 	m.mood = rarely(m, m.badMood(), working)
 
-	switch n := m.rand.IntN(20); {
+	switch n := m.rand.IntN(26); {
 	case n < 1:
 		m.crash(slot)
 	case n < 2:
@@ -160,6 +164,16 @@ func (m *model) step() {
 		m.changeAddresses(path, k.ifName)
 	case n < 18:
 		m.del(k, "")
+	case n < 21: // a late DEL with the parameters of the ADD
+		m.del(k, m.paths[k])
+	case n < 23: // the DEL that follows a refused ADD, and its repetition
+		m.start(k, path)
+		m.del(k, path)
+		m.del(k, path)
+	case n < 24:
+		m.intrude(path, k.ifName)
+		m.start(k, path)
+		m.del(k, path)
 	default:
 		m.collect(k.network)
 	}
@@ -194,7 +208,7 @@ func (m *model) start(k key, path string) {
 	}
 
 	m.note("Add %s at %s, %s", k, path, m.mood)
-	m.pathless = false
+	m.paths[k] = path
 	defer func() {
 		if cause := recover(); cause != nil && cause != killing {
 			panic(cause)
@@ -214,14 +228,28 @@ func (m *model) start(k key, path string) {
 }
 
 // succeed takes over a namespace as Firecracker's SDK does: a DEL under the new ID clears the old interface.
+// If that is still somebody's, the user may remove it by hand.
 func (m *model) succeed(k key, path string) {
 	m.del(k, path)
+	if pick(m, true, false) {
+		m.note("%s at %s is removed by hand", k.ifName, path)
+		m.withLink(path, k.ifName, func(conn *nl.Conn, link netlink.Link) { require.NoError(m.t, conn.DelLink(link)) })
+	}
 	m.start(k, path)
+}
+
+// stranger owns the interfaces that another runtime has created.
+func stranger() key { return key{containerID: "stranger"} }
+
+// intrude is another runtime that creates an interface, if the name is free.
+func (m *model) intrude(path, ifName string) {
+	m.note("a stranger creates %s at %s", ifName, path)
+	m.attempts++
+	_ = m.addLink(stranger(), m.attempts, m.attempts.mac(), path, ifName)
 }
 
 func (m *model) del(k key, path string) {
 	m.note("Del %s at %q, %s", k, path, m.mood)
-	m.pathless = path == ""
 	a := Attachment{ContainerID: k.containerID, NetNS: path, IfName: k.ifName}
 	if err := m.Del(m.t.Context(), m.list(k.network), a); err != nil {
 		m.note("  %v", err)
@@ -240,7 +268,6 @@ func (m *model) collect(network string) {
 	}
 
 	m.note("GC %s except %v, %s", network, valid, m.mood)
-	m.pathless = true
 	if err := m.GC(m.t.Context(), m.list(network), valid); err != nil {
 		m.note("  %v", err)
 	}
@@ -249,7 +276,7 @@ func (m *model) collect(network string) {
 // collectAll shows that the cache can still pass every result to a DEL.
 func (m *model) collectAll() {
 	m.note("GC of everything")
-	m.mood, m.pathless = working, true
+	m.mood = working
 	for _, network := range []string{"net", "other"} {
 		require.NoError(m.t, m.GC(m.t.Context(), m.list(network), nil))
 	}
@@ -316,7 +343,7 @@ func (m *model) read(file string) []byte {
 	return data
 }
 
-// checkResults checks the second promise.
+// checkResults checks the third promise.
 func (m *model) checkResults() {
 	files := m.cachedFiles()
 	for k, n := range m.results {
@@ -333,6 +360,8 @@ func (m *model) Execute(_ context.Context, _ string, inv cni.Invocation) ([]byte
 	if inv.Command == cni.CommandAdd {
 		m.attempts++
 		m.latest[k] = m.attempts
+		delete(m.found, k)
+		m.withLink(inv.NetNS, inv.IfName, func(_ *nl.Conn, link netlink.Link) { m.found[k] = link.Attrs().Alias })
 	}
 
 	lacksPath := m.mood == needsPath && inv.NetNS == ""
@@ -366,19 +395,9 @@ func (m *model) createInterface(k key, path string) ([]byte, error) {
 		mac = attempt(0).mac()
 	}
 
-	var err error
-	m.within(path, func(conn *nl.Conn) {
-		err = conn.AddLink(&netlink.Veth{LinkAttrs: netlink.LinkAttrs{Name: k.ifName}, PeerName: "peer-" + k.ifName})
-	})
-	if err != nil { // it exists
+	if err := m.addLink(k, n, mac, path, k.ifName); err != nil { // it exists
 		return nil, cni.Errorf(cni.CodeInternal, "%w", err)
 	}
-
-	m.owners[fmt.Sprint(n)] = k
-	m.withLink(path, k.ifName, func(conn *nl.Conn, link netlink.Link) {
-		require.NoError(m.t, conn.SetAlias(link, fmt.Sprint(n)))
-		m.setAddresses(conn, link, mac, n.ip())
-	})
 	if m.mood == killing {
 		panic(killing)
 	}
@@ -387,14 +406,32 @@ func (m *model) createInterface(k key, path string) ([]byte, error) {
 	return fmt.Appendf(nil, result, k.ifName, mac, path, n.ip()), nil
 }
 
-// checkRemoval checks the first promise, when the DEL of k is about to remove link.
+func (m *model) addLink(owner key, n attempt, mac net.HardwareAddr, path, ifName string) (err error) {
+	m.within(path, func(conn *nl.Conn) {
+		err = conn.AddLink(&netlink.Veth{LinkAttrs: netlink.LinkAttrs{Name: ifName}, PeerName: "peer-" + ifName})
+	})
+	if err != nil {
+		return err
+	}
+
+	m.owners[fmt.Sprint(n)] = owner
+	m.withLink(path, ifName, func(conn *nl.Conn, link netlink.Link) {
+		require.NoError(m.t, conn.SetAlias(link, fmt.Sprint(n)))
+		m.setAddresses(conn, link, mac, n.ip())
+	})
+	return nil
+}
+
+// checkRemoval checks the first two promises, when the DEL of k is about to remove link.
 func (m *model) checkRemoval(k key, link netlink.Link) {
 	alias := link.Attrs().Alias
 	owner := m.owners[alias]
-	_, cached := m.cachedFiles()[owner]
-	inUse := cached && alias == fmt.Sprint(m.latest[owner])
+	if owner == stranger() {
+		require.NotEqual(m.t, m.found[k], alias, "the DEL of %s removes the interface that its ADD has found", k)
+	}
 
-	if m.pathless && inUse {
-		require.Equal(m.t, k.containerID, owner.containerID, "the DEL of %s removes the interface of %s", k, owner)
+	_, cached := m.cachedFiles()[owner]
+	if cached && alias == fmt.Sprint(m.latest[owner]) {
+		require.Equal(m.t, k, owner, "the DEL of %s removes the interface of %s", k, owner)
 	}
 }

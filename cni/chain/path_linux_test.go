@@ -57,8 +57,14 @@ func attachedAt(t *testing.T, path, result string) (*kit, *List) {
 	return k, l
 }
 
-// assertPathOfDeletions checks the path that the plugin gets from a Del without a path, and from GC.
+// assertPathOfDeletions checks the path that the plugin gets from a Del with and without a path, and from GC.
 func assertPathOfDeletions(t *testing.T, k *kit, l *List, want string) {
+	t.Helper()
+	assertPathsOfDeletions(t, k, l, want, want)
+}
+
+// assertPathsOfDeletions is assertPathOfDeletions where it matters whether the caller passes the path.
+func assertPathsOfDeletions(t *testing.T, k *kit, l *List, want, wantIfPassed string) {
 	t.Helper()
 	c1 := key{"net", "c1", "eth0"}
 	cached, err := k.cache().load(c1)
@@ -73,7 +79,7 @@ func assertPathOfDeletions(t *testing.T, k *kit, l *List, want string) {
 	calls := k.seen()
 	assert.Equal(t, want, calls[0].Inv.NetNS, "Del")
 	assert.Equal(t, want, calls[1].Inv.NetNS, "GC")
-	assert.Equal(t, cached.NetNS, calls[len(calls)-1].Inv.NetNS, "the caller's path is always used")
+	assert.Equal(t, wantIfPassed, calls[len(calls)-1].Inv.NetNS, "Del with the path")
 }
 
 // changeRecord edits the record of container c1.
@@ -141,7 +147,7 @@ func TestCachedPathByIdentity(t *testing.T) {
 		k, l, path := attached(t)
 		k.changeRecord(func(r *record) { r.Identity.Cookie = 0 })
 		mountNamespace(t, path)
-		assertPathOfDeletions(t, k, l, "")
+		assertPathsOfDeletions(t, k, l, "", path) // it has nothing to remove
 	})
 	t.Run("another boot", func(t *testing.T) {
 		k, l, _ := attached(t, ownMAC, ownIP)
@@ -261,16 +267,15 @@ func TestCachedPathOfASharedNamespace(t *testing.T) {
 		"their record has no identity": {theirs, func(r *record) { r.Identity = nil }, false},
 		"their path is in the result":  {theirs, pathInResult, false},
 		"their path is gone":           {theirs, func(r *record) { r.NetNS = "/absent" }, false},
-		"no interface":                 {nil, unchanged, false},
 		"our MAC and their IP":         {[]string{ownMAC, otherIP}, unchanged, false},
 		"our IP and a third MAC":       {[]string{ownMAC, thirdMAC, ownIP}, unchanged, false},
 		"both results are the same":    {ours, func(r *record) { r.Result = []byte(wholeResult) }, false},
 		"ours, and they have no MAC":   {ours, incomplete, false},
 		"our interface":                {ours, unchanged, true},
 		"ours, and libcni's record":    {ours, func(r *record) { r.Identity = nil }, true},
-		"theirs has another name":      {nil, func(r *record) { r.IfName = "net1" }, true},
-		"theirs is of another boot":    {nil, func(r *record) { r.Identity.Boot = "earlier" }, true},
-		"the same container's":         {nil, func(r *record) { r.ContainerID = "c1" }, true},
+		"theirs has another name":      {theirs, func(r *record) { r.IfName = "net1" }, true},
+		"theirs is of another boot":    {theirs, func(r *record) { r.Identity.Boot = "earlier" }, true},
+		"the same container's":         {theirs, func(r *record) { r.ContainerID = "c1" }, true},
 	} {
 		for _, theirName := range []string{"shared", "alias"} {
 			t.Run(name+"/"+theirName, func(t *testing.T) {
@@ -279,10 +284,11 @@ func TestCachedPathOfASharedNamespace(t *testing.T) {
 				}
 				path := filepath.Join(t.TempDir(), "shared")
 				alias := filepath.Join(t.TempDir(), "alias")
-				mountNamespace(t, path, test.commands...)
+				mountNamespace(t, path)
 				require.NoError(t, os.Symlink(path, alias))
 
-				k, l := attachedAt(t, path, wholeResult)
+				k, l := attachedAt(t, path, wholeResult) // so the record lacks the index, as an old one does
+				runIP(t, path, test.commands...)
 				k.addSuccessor(map[string]string{"shared": path, "alias": alias}[theirName], test.successor)
 				assertPathOfDeletions(t, k, l, map[bool]string{true: path}[test.passed])
 			})
@@ -293,9 +299,11 @@ func TestCachedPathOfASharedNamespace(t *testing.T) {
 // Otherwise nobody would remove the interface.
 func TestGCPassesASharedPathToItsLastContainer(t *testing.T) {
 	testenv.Root(t)
+	testenv.Kernel(t, testenv.Veth)
 	path := filepath.Join(t.TempDir(), "shared")
 	mountNamespace(t, path)
 	k, l := attachedAt(t, path, wholeResult)
+	runIP(t, path, otherMAC, otherIP)
 	k.addSuccessor(path, func(r *record) { r.Network = "net" })
 
 	require.NoError(t, k.GC(t.Context(), l, nil))

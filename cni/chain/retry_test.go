@@ -56,7 +56,7 @@ func TestRetries(t *testing.T) {
 				defer cancel()
 				err := map[cni.Command]func() error{
 					add:    func() error { return k.attach(ctx, l, "c1") },
-					del:    func() error { return k.Del(ctx, l, pod()) },
+					del:    func() error { return k.Del(ctx, l, runningPod()) },
 					status: func() error { return k.Status(ctx, l) },
 				}[test.command]()
 				assert.Equal(t, test.heals, err == nil, "%v", err)
