@@ -39,6 +39,7 @@ type Delegate struct {
 	netnsForDel func() (string, error)
 
 	added      *Result // the result of Add, if the delegate has its own attachment
+	spares     bool    // Add has failed, and the interface existed before
 	negotiated bool
 }
 
@@ -52,20 +53,31 @@ func (r *Request[C]) Delegate(plugin string) *Delegate {
 // DEL before it returns, and the error includes a failure of that DEL. If ADD succeeds,
 // the DEL is registered with [Request.Undo].
 //
-// Either DEL removes all resources that the delegate keeps for the attachment, also from
-// an earlier ADD: a second ADD of an attachment that fails would free the addresses of
-// the first, while they are in use. Refuse a second ADD before you call Add, for
-// instance with netif.CheckVacant.
+// If the container already had the interface, a failed delegate gets no CNI_NETNS, because it would remove that
+// interface by its name. The same holds for the runtime's DEL, which learns of it from a note in /run/cnikit/foreign.
+// An interface that prevResult lists is the attachment's own, and an IPAM plugin always gets the path.
+//
+// Either DEL frees all that the delegate keeps for the attachment, also the addresses of an earlier ADD. A runtime
+// should not send a second ADD; ifconfig.CreatePair and [Delegates.Add] refuse one before any delegate runs.
 func (d *Delegate) Add(ctx context.Context) (*Result, error) {
+	link, taken := d.findForeignLink()
 	result, err := d.add(ctx)
 	switch {
 	case err == nil:
+		if taken { // the delegate works on an existing interface
+			d.spares = false
+			foreignNotes.Remove(d.attachment())
+		}
 		if d.hasOwnAttachment() {
 			d.added = result.Clone()
 		}
 		d.undo("ADD of plugin "+d.plugin, d.Del)
 		return result, nil
-	case d.validate() != nil || errors.Is(err, ErrPluginNotFound):
+	case taken:
+		d.spare(link)
+	}
+
+	if d.validate() != nil || errors.Is(err, ErrPluginNotFound) {
 		return nil, err // it did not run
 	}
 	return nil, rollBack(ctx, err, []undoStep{{"ADD of plugin " + d.plugin, d.Del}}, d.inv.logger())
@@ -87,7 +99,7 @@ func (d *Delegate) add(ctx context.Context) (*Result, error) {
 // Del runs DEL. The delegate gets no CNI_NETNS if the path leads to the plugin's own namespace, where it would remove
 // the host's interface of that name (but see [Plugin].AllowHostNetNS), or to a file that is not a network namespace,
 // which it would fail to open. A path that does not exist is passed on, as is /dev/null, because some plugins find
-// their device or record by it. The same holds for the DEL that undoes an ADD.
+// their device or record by it. The same holds for the DEL that undoes an ADD. [Delegate.Add] has one more case.
 func (d *Delegate) Del(ctx context.Context) error { return d.do(ctx, CommandDel) }
 
 // Check runs CHECK.
@@ -173,6 +185,9 @@ func (d *Delegate) invocation(c delegateCall) (inv Invocation, err error) {
 	if c.command == CommandDel {
 		if inv.NetNS, err = d.netnsForDel(); err != nil {
 			return inv, err
+		}
+		if d.mustSpare(inv.NetNS) {
+			inv.NetNS = ""
 		}
 	}
 

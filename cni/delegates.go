@@ -40,15 +40,18 @@ func (ds Delegates) IfNames() []string {
 // are registered with [Request.Undo]. Two delegates with the same interface name are
 // refused before any delegate runs.
 //
-// A delegate that fails because the container already has an interface of that name
-// also gets its DEL, which would remove that interface. The caller must check first
-// that the name is free, for instance with netif.CheckVacant.
+// So is a name that the container already has, unless prevResult lists it for a chained
+// plugin. That interface also survives the runtime's DEL, as [Delegate.Add] describes.
 func (ds Delegates) Add(ctx context.Context) (*Result, error) {
 	for i, d := range ds {
 		if slices.ContainsFunc(ds[:i], func(other *Delegate) bool { return other.ifName == d.ifName }) {
 			return nil, Errorf(CodeInvalidConfig, "delegate to plugin %q: "+
 				"the interface name %q belongs to another network of the container; give each network its own", d.plugin, d.ifName)
 		}
+	}
+
+	if err := ds.refuseTakenNames(); err != nil {
+		return nil, err
 	}
 
 	var results []*Result
