@@ -15,14 +15,13 @@ import (
 	"fmt"
 
 	"github.com/cnikit/cnikit/cni"
-	"github.com/cnikit/cnikit/cni/netif"
 )
 
 func main() {
 	cni.Main(cni.Plugin[config]{
 		Type:   "meta-plugin",
 		About:  "CNI plugin that attaches a container to several networks",
-		Add:    add,
+		Add:    func(ctx context.Context, r *request) (*cni.Result, error) { return networks(r).Add(ctx) },
 		Del:    func(ctx context.Context, r *request) error { return networks(r).Del(ctx) },
 		Check:  func(ctx context.Context, r *request) error { return networks(r).Check(ctx) },
 		Status: func(ctx context.Context, r *request) error { return networks(r).Status(ctx) },
@@ -42,16 +41,6 @@ func (c config) Validate() error {
 		return &cni.FieldError{Key: "networks", Value: c.Networks, Reason: "is empty", Fix: "list at least one network"}
 	}
 	return nil
-}
-
-// add returns the merged result of all networks. It first checks that the interface names are free, so that the
-// rollback of a failed ADD removes only interfaces that it created.
-func add(ctx context.Context, r *request) (*cni.Result, error) {
-	all := networks(r)
-	if err := netif.CheckVacant(r.NetNS.Path, all.IfNames()...); err != nil {
-		return nil, cni.Errorf(cni.CodeInvalidEnvironment, "CNI_IFNAME=%q cannot be used: %w", r.IfName, err)
-	}
-	return all.Add(ctx)
 }
 
 // networks returns the delegates of a request, in the order of the configuration.

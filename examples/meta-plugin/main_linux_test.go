@@ -196,7 +196,8 @@ func TestNameInUse(t *testing.T) {
 		return err
 	}))
 	_, err := l.runner.Add(t.Context(), l.list, pod("one", ns))
-	require.ErrorContains(t, err, `interface "net2": interface exists`)
+	require.ErrorContains(t, err, `CNI_IFNAME="net2" cannot be used`)
+	require.NoError(t, l.runner.Del(t.Context(), l.list, pod("one", ns)))
 	inPod, err := netif.Open(ns.Path())
 	require.NoError(t, err)
 	defer inPod.Close()
