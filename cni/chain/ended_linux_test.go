@@ -101,7 +101,8 @@ func TestRestartAfterAFailedDel(t *testing.T) {
 			clear(plugins["b"])
 			_, err = k.Add(t.Context(), l, a)
 			require.NoError(t, err)
-			assert.Contains(t, k.seen()[1].key(t, "prevResult"), "10.0.0.2", "the record was kept")
+			assert.Contains(t, k.seen()[0].key(t, "prevResult"), "10.0.0.2", "the record was kept")
+			assert.Equal(t, []string{"DEL b", "ADD a", "ADD b", "ADD c"}, k.order())
 		})
 	}
 

@@ -66,6 +66,8 @@ func (x run) gc(ctx context.Context, valid []cni.Attachment, before []entry) err
 	entries, listErr := x.cache().list()
 	if listErr != nil {
 		listErr = fmt.Errorf("collect garbage: %w", listErr)
+	} else {
+		x.sweepProgress(entries)
 	}
 
 	valid = x.withNew(valid, before, entries)
@@ -161,7 +163,10 @@ func (x run) sweep() error {
 	x.sweepLocks()
 	x.notes().Sweep()
 
-	errs := []error{sweepDir(x.cache().dir, temporaryPattern), sweepDir(x.dir(versionsDir), temporaryPattern)}
+	var errs []error
+	for _, dir := range []string{x.cache().dir, x.dir(versionsDir), x.dir(progressDir)} {
+		errs = append(errs, sweepDir(dir, temporaryPattern))
+	}
 	for _, dir := range x.LibcniDirs { // each may have been the first at some time
 		errs = append(errs, sweepDir(dir, sharedTemporaryPattern))
 		errs = append(errs, sweepDir(string(libcniCacheIn(dir)), sharedTemporaryPattern))

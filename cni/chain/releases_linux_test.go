@@ -79,3 +79,29 @@ func TestRollBackAfterAFailedRestart(t *testing.T) {
 		assert.Empty(t, o.keys())
 	}
 }
+
+func TestRollBackWithARunningContainer(t *testing.T) {
+	testenv.Long(t)
+	testenv.Root(t)
+	testenv.Kernel(t, testenv.Veth)
+	runNetwork := runNetworkOf(t, testenv.LastRelease(t))
+
+	for _, libcniDirs := range [][]string{nil, {t.TempDir()}} {
+		k, path := newKit(t, true, map[string]script{"a": nil}), filepath.Join(t.TempDir(), "c1")
+		k.LibcniDirs = libcniDirs
+		mountNamespace(t, path, ownMAC) // so that the record has an index
+		_, err := k.Add(t.Context(), conflist(t, "1.0.0", "a"), Attachment{ContainerID: "c1", NetNS: path, IfName: "eth0"})
+		require.NoError(t, err)
+		k.forget()
+
+		args := []string{"del", "net", "c1"}
+		for _, dir := range libcniDirs {
+			args = append(args, "-libcni", dir)
+		}
+		runNetwork(k, args...)
+		require.Len(t, k.seen(), 1)
+		assert.Equal(t, path, k.seen()[0].Inv.NetNS)
+		assert.Contains(t, k.seen()[0].key(t, "prevResult"), "10.0.0.2")
+		assert.Empty(t, k.keys())
+	}
+}
