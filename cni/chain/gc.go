@@ -25,7 +25,7 @@ import (
 // for instance a configuration of CRI-O that Multus also passes to plugins: neither runtime lists the attachments
 // of the other.
 //
-// The deletions pass the cached path of the namespace by the same rules as a [Runner.Del] without a path.
+// The deletions pass the cached path of the namespace by the same rules as [Runner.Del].
 //
 // GC waits for running operations and delays new ones. An attachment whose ADD finishes meanwhile counts as valid.
 // If an ADD can finish after you build valid but before you call GC, use [Runner.GCFunc].
