@@ -35,6 +35,7 @@ const (
 	disabledIsSuccess = "disableCheck means success whatever the version (section 3)"
 	remembers         = "parameters that are left out come from the ADD; libcni sends none"
 	bestEffortGC      = "GC goes on past a failed DEL to the plugins before it, which hold the addresses"
+	deadContainer     = "so does DEL once the namespace is gone"
 	asAdded           = "GC deletes with the configuration of the ADD; libcni takes today's"
 	refusesSecondADD  = "a second ADD is refused; libcni runs it"
 )
@@ -121,10 +122,13 @@ func compareCommands(t *testing.T, peer libcni) {
 				`order: libcni [ADD a, ADD b], chain [ADD a, ADD b, DEL b, DEL a]`: rollsBack,
 			},
 		},
-		"del halts": {
+		"del without a namespace": {
 			list:     `{` + both + `,"plugins":[{"type":"scripted-a","runtimeConfig":{}},{"type":"scripted-b","runtimeConfig":{}},{"type":"scripted-c","runtimeConfig":{}}]}`,
 			plugins:  map[string]script{"a": nil, "b": {cni.CommandDel: {Code: 100, Msg: "no"}}, "c": nil},
 			commands: []command{"del", "del"},
+			want: map[string]string{
+				`order: libcni [DEL c, DEL b, DEL c, DEL b], chain [DEL c, DEL b, DEL a, DEL c, DEL b, DEL a]`: deadContainer,
+			},
 		},
 		"del of the unknown": {
 			list:     `{` + both + `,"plugins":[{"type":"scripted-a","runtimeConfig":{}}]}`,

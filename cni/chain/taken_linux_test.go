@@ -97,6 +97,13 @@ func TestDelRemovesOnlyItsOwnInterface(t *testing.T) {
 		runIP(t, s.path, "link del eth0", otherMAC)
 		assert.True(t, s.keepsAfterDel("net", "c1"))
 	})
+	t.Run("the caller passes another container's path", func(t *testing.T) {
+		s, other := newSlot(t, wholeRecords), newSlot(t, wholeRecords, otherMAC, otherIP)
+		require.NoError(t, s.tryAdd("net", "c1"))
+		require.NoError(t, s.Del(t.Context(), s.list("net"), other.pod("c1")))
+		assert.True(t, other.hasInterface())
+		assert.False(t, s.hasInterface(), "the cached path still leads to its own")
+	})
 	t.Run("the cleanup before an ADD", func(t *testing.T) {
 		s := newSlot(t, wholeRecords)
 		s.mood = down
