@@ -17,8 +17,8 @@ func (d *Delegate) attachment() string {
 }
 
 // mayMeetForeignLink reports whether an interface with the delegate's name could be somebody else's, and at risk from
-// its DEL. It is not if a result lists it as part of the attachment. An IPAM plugin removes none, and usually runs after
-// its caller has created the interface.
+// its DEL. It is not if a result lists it as part of the attachment. An IPAM plugin removes none, and usually runs
+// after its caller has created the interface.
 func (d *Delegate) mayMeetForeignLink() bool {
 	listed := func(r *Result) bool {
 		return r != nil && slices.ContainsFunc(r.Interfaces, func(i Interface) bool {
@@ -35,8 +35,8 @@ func (d *Delegate) isIPAM() bool {
 	return d.config == nil && ipam.Fold("type").Text("type") == d.plugin
 }
 
-// findForeignLink returns the interface that is in the way of the delegate's ADD. If there is none, it drops the note of
-// an earlier ADD.
+// findForeignLink returns the interface that is in the way of the delegate's ADD. If there is none, it drops the note
+// of an earlier ADD.
 func (d *Delegate) findForeignLink() (link foreign.Link, found bool) {
 	if !d.mayMeetForeignLink() {
 		return foreign.Link{}, false

@@ -23,9 +23,10 @@ import (
 // reasons explain why this package differs from libcni; numbers in parentheses are versions of the specification,
 // if relevant.
 const (
-	noCapabilities  = "the request must not carry capabilities (section 3, Deriving request configuration)"
-	alwaysRuntime   = "runtimeConfig is always inserted (the same section)"
-	reservedIsOurs  = "a stored prevResult or cni.dev/ key would speak for the runtime; STATUS and GC have no runtimeConfig"
+	noCapabilities = "the request must not carry capabilities (section 3, Deriving request configuration)"
+	alwaysRuntime  = "runtimeConfig is always inserted (the same section)"
+	reservedIsOurs = "a stored prevResult or cni.dev/ key would speak for the runtime; " +
+		"STATUS and GC have no runtimeConfig"
 	exactNumbers    = "unknown fields pass unchanged (section 1); libcni takes numbers through float64"
 	losslessResults = "a later plugin gets the whole result of an earlier plugin; " +
 		"libcni drops keys that its types do not have"

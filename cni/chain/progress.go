@@ -58,7 +58,7 @@ func (p *progress) note(l *List, i int) {
 	}
 }
 
-// saveProgress stores the progress of a DEL that has failed. In a namespace that still exists, the next DEL starts over.
+// saveProgress stores the progress of a DEL that has failed. While the namespace exists, the next DEL starts over.
 func (x run) saveProgress() {
 	p := x.progress
 	if p == nil || len(p.now) == 0 || !x.refs.namespaceIsGone(x.call.netns) {

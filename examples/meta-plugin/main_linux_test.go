@@ -210,7 +210,7 @@ func TestRefused(t *testing.T) {
 	for want, entry := range map[string]string{
 		`networks=[]: is empty`:                `"networks": []`,
 		`delegate type "../x" is not the name`: `"networks": [{"type": "../x"}]`,
-		`plugin missing`:                     `"networks": [{"type": "absent"}]`,
+		`plugin missing`:                       `"networks": [{"type": "absent"}]`,
 		`Config="x": is not a JSON object`:     `"networks": ["x"]`,
 	} {
 		list, err := chain.Parse([]byte(`{"cniVersion": "1.1.0", "name": "pods", "plugins": [{"type": "meta-plugin", ` +

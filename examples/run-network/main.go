@@ -140,7 +140,7 @@ func (t *tool) flags() *flag.FlagSet {
 		directories(&t.runner.LibcniDirs))
 	f.DurationVar(&t.runner.Timeout, "timeout", chain.DefaultTimeout, "time limit for each call of a plugin")
 	f.IntVar(&t.runner.Retries, "retries", 3, "number of retries after code 11 (try again later)")
-	f.BoolVar(&t.runner.BestEffortDel, "best-effort", false, "continue a running container's DEL after a plugin has failed")
+	f.BoolVar(&t.runner.BestEffortDel, "best-effort", false, "continue a DEL after an error even if the container runs")
 	f.BoolVar(&t.verbose, "v", false, "print each call of a plugin with its duration")
 	f.StringVar(&t.pod.IfName, "ifname", "eth0", "`name` of the interface in the container")
 	f.Func("args", "CNI_ARGS, as `KEY=value;KEY=value`", func(s string) (err error) {
