@@ -109,10 +109,7 @@ func (n *network) inspect(ctx context.Context) (*report, error) {
 		return nil, err
 	}
 
-	stale, err := n.stale(ctx)
-	if err != nil {
-		return nil, err
-	}
+	booted := bootTime()
 	outside := map[string]bool{}
 	for _, l := range s.usage.Outside {
 		outside[l.Address.Addr().String()] = true
@@ -123,8 +120,10 @@ func (n *network) inspect(ctx context.Context) (*report, error) {
 			if err != nil || r.Owner == (ipam.Owner{}) {
 				continue // already listed in s.problems
 			}
+
+			written := n.written(r)
 			s.leases = append(s.leases, lease{
-				Reservation: r, written: n.written(r), stale: stale[r], outside: outside[r.Address.String()],
+				Reservation: r, written: written, stale: written.Before(booted), outside: outside[r.Address.String()],
 			})
 		}
 		return nil
@@ -134,18 +133,15 @@ func (n *network) inspect(ctx context.Context) (*report, error) {
 	return s, err
 }
 
-// stale returns the leases from before the last boot, if the boot time is known.
-func (n *network) stale(ctx context.Context) (map[ipam.Reservation]bool, error) {
-	list, err := n.store.Stale(ctx)
-	if err != nil && !errors.Is(err, errors.ErrUnsupported) {
-		return nil, err
+// bootTime returns when the machine started according to its present clock, or the zero time. It serves only a remark,
+// because the clock may have been set since a lease was written.
+func bootTime() time.Time {
+	uptime, _ := os.ReadFile("/proc/uptime")
+	var seconds float64
+	if _, err := fmt.Sscan(string(uptime), &seconds); err != nil {
+		return time.Time{}
 	}
-
-	stale := map[ipam.Reservation]bool{}
-	for _, r := range list {
-		stale[r] = true
-	}
-	return stale, nil
+	return time.Now().Add(-time.Duration(seconds * float64(time.Second)))
 }
 
 // written returns the modification time of a lease's file, or the zero time if the file doesn't exist.
