@@ -200,7 +200,9 @@ func (p *Pool) hasFree(ctx context.Context, tx ReadTx, set int) (bool, error) {
 			return err == nil, err
 		}
 	}
-	return false, nil
+
+	ended, err := findEnded(tx, p.spaces[set].after(last)...)
+	return ended.Address.IsValid(), err
 }
 
 // freeAddrs yields, in order, the addresses of segments that the store reports as free. They may

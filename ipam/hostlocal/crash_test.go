@@ -79,6 +79,18 @@ func crashes() map[string]crash {
 			},
 			call: add, done: added, own: []string{"new"},
 		},
+		"add over an ended lease": {
+			before: func(t *testing.T, s *Store, p *ipam.Pool) {
+				for _, id := range []string{"one", "two", "three", "four", "five"} {
+					allocate(t, p, id)
+				}
+				s.boot = bootedAt("second", time.Now().Add(time.Hour))
+				for _, id := range []string{"two", "three", "four", "five"} {
+					allocate(t, p, id)
+				}
+			},
+			call: add, done: added, own: []string{"new", "one"},
+		},
 		"add without links": {before: two, call: add, done: added, own: []string{"new"}, bare: true},
 		"late/add": {
 			options: Options{LateSync: true}, subnet6: "fd00::/125", before: two, call: add, done: added, own: []string{"new"},

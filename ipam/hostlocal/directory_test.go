@@ -138,56 +138,6 @@ func TestFirstReleaseMakesTheIndex(t *testing.T) {
 	require.Equal(t, 1, eyes.calls["list"], "the directory is listed once if it cannot have an index")
 }
 
-func TestStale(t *testing.T) {
-	s, p, _ := watched(t, Options{})
-	stale := func() (addrs []string) {
-		found, err := s.Stale(t.Context())
-		require.NoError(t, err)
-		for _, r := range found {
-			addrs = append(addrs, r.Address.String()+" "+r.Owner.String())
-		}
-		return addrs
-	}
-	assert.Empty(t, stale())
-	put(t, s, "10.1.0.9", "other\r\neth0") // a minute ago
-	s.boot = bootedAt("another", time.Now().Add(5*time.Second))
-	assert.Equal(t, []string{"10.1.0.2 one/eth0", "10.1.0.3 two/eth0", "10.1.0.4 three/eth0", "10.1.0.9 other/eth0"},
-		stale())
-
-	// From here on the start of the boot is in the future, as after the clock was set
-	// forward: reservations of this package still belong to this boot.
-	allocate(t, p, "four")
-	require.NoError(t, p.Release(t.Context(), owner("two")))
-	put(t, s, "10.1.0.10", "five\r\neth0") // so that every file is read
-	want := []string{"10.1.0.2 one/eth0", "10.1.0.4 three/eth0", "10.1.0.9 other/eth0", "10.1.0.10 five/eth0"}
-	assert.Equal(t, want, stale())
-	assert.Equal(t, "10.1.0.5", has(t, p, "four"))
-
-	require.NoError(t, p.Retain(t.Context(), []ipam.Owner{owner("four"), owner("five")}))
-	assert.Equal(t, want[3:], stale())
-
-	absent := newStore(t, Options{})
-	found, err := absent.Stale(t.Context())
-	require.NoError(t, err)
-	assert.Empty(t, found)
-	assert.NoDirExists(t, absent.dir)
-}
-
-// A file system may truncate the times of files to the second.
-func TestStaleToTheSecond(t *testing.T) {
-	began := time.Now().Truncate(time.Second)
-	for age, want := range map[time.Duration]int{0: 0, 999 * time.Millisecond: 0, 1001 * time.Millisecond: 1} {
-		s := newStore(t, Options{})
-		put(t, s, "10.1.0.9", "other\r\neth0")
-		require.NoError(t, os.Chtimes(filepath.Join(s.dir, "10.1.0.9"), began.Add(-age), began.Add(-age)))
-		require.NoError(t, os.WriteFile(s.lockPath(), nil, 0o600))
-		s.boot = bootedAt("this", began)
-		stale, err := s.Stale(t.Context())
-		require.NoError(t, err)
-		assert.Len(t, stale, want, age)
-	}
-}
-
 // The remains of a crash do not count as a lease outside of the ranges.
 func TestUsageOfTorn(t *testing.T) {
 	s, p, _ := watched(t, Options{})

@@ -38,8 +38,21 @@
 // ten seconds old: it is replaced under the lock. A record that names only a container, as old versions wrote it,
 // counts for every interface of the container. A file with other text keeps its address reserved until garbage
 // collection. A directory, a link or a file of more than 256 KiB keeps the address reserved until you remove it;
-// garbage collection and [Store.Damaged] report it. [Store.Stale] returns the leases that are older than the machine's
-// last start.
+// garbage collection and [Store.Damaged] report it.
+//
+// # After a reboot
+//
+// A pool that has no other address, or whose requested address is taken, takes a lease whose container has ended with
+// an earlier boot. [Store.Stale] lists these leases. The index has the proof: for each lease, the boot ID and host name
+// of its last allocation, and the inode number and birth time of its file. So a container that returns under its old ID
+// keeps its lease, also through host-local, and a step of the clock proves nothing.
+//
+// Without proof, a lease stays until its DEL or a garbage collection. That applies to the leases
+//
+//   - that the index of the earlier boot lacks, or all of them if it is lost or an older version has replaced it;
+//   - of another host name, and on network file systems, where another boot ID may be another machine's;
+//   - whose mtime lies in this boot;
+//   - without an interface name, such as a file that an administrator wrote to keep an address out of use.
 //
 // # Quarantine
 //
@@ -50,6 +63,6 @@
 // # Limits
 //
 // The package needs flock; on systems without flock (Windows) writing returns an error that matches
-// errors.ErrUnsupported. Several machines must not share a directory, and a record does not have the node or the pod of
-// its owner.
+// errors.ErrUnsupported. A directory holds the leases of one machine's containers: a record does not have the node or
+// the pod of its owner, so garbage collection frees every lease that its list lacks.
 package hostlocal

@@ -60,17 +60,6 @@ func (t *tx) Owned(o ipam.Owner) (owned []ipam.Reservation, err error) {
 	return owned, errors.Join(err, readErr)
 }
 
-// renew updates the mtime of the leases that a repeated ADD takes over. Those who free the leases of dead containers
-// spare the young ones, because their ADD may not have created an interface yet.
-func (t *tx) renew(leases []ipam.Reservation) {
-	if !t.updating {
-		return
-	}
-	for _, r := range leases {
-		_ = t.sys().Touch(t.path(r.Address.String()), t.node.Now) // the lease is valid with any time
-	}
-}
-
 // query runs a query on the index, and again on a new index if the answer is wrong.
 func (t *tx) query(question func(x *index.Index) error) error {
 	x, err := t.index()

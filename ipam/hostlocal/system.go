@@ -30,6 +30,12 @@ type system interface {
 	// Touch sets an mtime (utimensat(2)).
 	Touch(path string, at time.Time) error
 	SyncDir(dir string) error
+	// Identify returns a number that a file keeps across reboots, and that its successor lacks; 0 if it cannot tell.
+	Identify(path string) uint64
+	// IsLocal reports whether a directory is on a file system that only one machine can mount.
+	IsLocal(dir string) bool
+	// Hostname returns "" if the name is unknown.
+	Hostname() string
 }
 
 // A handle is an open file.
@@ -55,6 +61,11 @@ func (host) Remove(path string) error                   { return os.Remove(path)
 func (host) SyncDir(dir string) error                   { return disk.SyncDir(dir) }
 
 func (host) Touch(path string, at time.Time) error { return os.Chtimes(path, time.Time{}, at) }
+
+func (host) Hostname() string {
+	name, _ := os.Hostname()
+	return name
+}
 
 func (host) Open(path string, flag int, mode fs.FileMode) (handle, error) {
 	f, err := os.OpenFile(path, flag|syscall.O_NONBLOCK, mode)

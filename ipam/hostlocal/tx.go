@@ -52,7 +52,7 @@ const sharedLock, exclusiveLock = false, true
 func (s *Store) begin(exclusive bool) *tx {
 	t := &tx{store: s, lockedExclusive: exclusive, node: index.Node{Now: time.Now(), Rest: s.Rest()}}
 	if id, began, err := s.boot(); err == nil {
-		t.node.Boot, t.node.Began = id, began
+		t.node.Boot, t.node.Began, t.node.Host = id, began, s.sys.Hostname()
 	}
 	return t
 }
@@ -94,11 +94,18 @@ func (t *tx) openIndex() bool {
 	}
 
 	x := t.onDisk()
-	if x == nil || t.node.Boot == "" || needsRescan(x.Revisit(), t.node.Now) || !x.OfBoot(t.node.Boot) {
+	if x == nil || t.node.Boot == "" {
 		return false
 	}
 	info, err := t.sys().Stat(t.store.dir)
 	if err != nil || !info.ModTime().Equal(x.Stamp()) {
+		return false
+	}
+	if !x.OfBoot(t.node.Boot) {
+		t.node.Untouched = true
+		return false
+	}
+	if needsRescan(x.Revisit(), t.node.Now) {
 		return false
 	}
 
@@ -284,7 +291,7 @@ func (t *tx) scan() (*index.Index, error) {
 			torn = old
 		}
 		incomplete = incomplete || retryable(err)
-		leases = append(leases, index.Lease{Addr: addr, Container: r.owner.ContainerID, Written: r.written})
+		leases = append(leases, t.describe(addr, r.owner))
 	}
 
 	if incomplete {

@@ -71,7 +71,10 @@ func (t *tx) noteReserved(addr netip.Addr, o ipam.Owner) {
 			t.fresh = map[netip.Addr]time.Time{}
 		}
 		t.fresh[addr] = before
-		return err
+		if err != nil || o.ContainerID == "" {
+			return err
+		}
+		return x.Renew(t.describe(addr, o), t.node)
 	})
 }
 

@@ -23,10 +23,11 @@ const (
 	levels    = 4
 )
 
-// bitmap is the set of taken addresses.
+// bitmap is a set of addresses, such as the taken ones.
 type bitmap struct {
 	table      table   // of chunks
 	chunkCount *uint64 // number of chunks, in the header
+	tag        int     // added to the stored level, so that two bitmaps can share a table
 }
 
 func chunkKey(level int, base number) uint64 { return base.hash(uint64(level) + 1) }
@@ -39,8 +40,8 @@ func digit(level int, n number) int { return int(n.lo >> (8 * level) & 0xff) }
 func (b bitmap) find(level int, n number) (slotPos, []byte, error) {
 	base := n.base(8 * (level + 1))
 	var found []byte
-	at, _, err := b.table.find(chunkKey(level, base), func(s []byte) bool {
-		if getNumber(s[8:]) != base || levelOf(s) != level {
+	at, _, err := b.table.find(chunkKey(b.tag+level, base), func(s []byte) bool {
+		if getNumber(s[8:]) != base || levelOf(s) != b.tag+level {
 			return false
 		}
 		found = s
@@ -107,14 +108,14 @@ func (b bitmap) set(level int, n number) error {
 
 func (b bitmap) add(level int, n number) ([]byte, error) {
 	base := n.base(8 * (level + 1))
-	chunk, err := b.table.insert(chunkKey(level, base))
+	chunk, err := b.table.insert(chunkKey(b.tag+level, base))
 	if err != nil {
 		return nil, err
 	}
 
 	*b.chunkCount++
 	base.put(chunk[8:])
-	chunk[25] = byte(level)
+	chunk[25] = byte(b.tag + level)
 	return chunk, nil
 }
 
@@ -180,12 +181,31 @@ func (b bitmap) freeIn(level int, n number) (number, bool, error) {
 	return number{}, false, nil
 }
 
+// next returns the lowest address of the set from first to last.
+func (b bitmap) next(first, last number) (_ number, found bool, _ error) {
+	for at, ok := first, true; ok && !last.less(at); at, ok = at.base(8).plus(chunkBits) {
+		_, chunk, err := b.find(0, at)
+		if err != nil {
+			return number{}, false, err
+		}
+
+		for i := digit(0, at); chunk != nil && i < chunkBits; i++ {
+			if isSet(chunk, i) {
+				n := at.base(8)
+				n.lo |= uint64(i)
+				return n, !last.less(n), nil
+			}
+		}
+	}
+	return number{}, false, nil
+}
+
 // count returns the number of taken addresses from first to last, inclusive.
 func (b bitmap) count(first, last number) (n uint64, err error) {
 	// For a wide range, reading every page is cheaper than looking up each chunk.
 	if last.minus(first)/chunkBits > uint64(b.table.count) {
 		err = b.table.each(failOnBadPage, func(chunk []byte) {
-			if levelOf(chunk) == 0 && getNumber(chunk[8:]).is4 == first.is4 {
+			if levelOf(chunk) == b.tag && getNumber(chunk[8:]).is4 == first.is4 {
 				n += countIn(chunk, first, last)
 			}
 		})

@@ -9,32 +9,46 @@ import (
 type Lease struct {
 	Addr      netip.Addr
 	Container string // empty: unknown
-	Written   time.Time
+	File      uint64 // differs for a file that was removed and created again; 0: unknown
 }
 
 // Node is the machine at the moment of a call.
 type Node struct {
 	Now   time.Time
 	Boot  string        // the kernel's boot ID; empty: unknown
+	Host  string        // the host name
 	Began time.Time     // the boot time; zero: unknown
 	Rest  time.Duration // how long release times are kept; 0: not kept
+
+	// Untouched means that the call found an index of another boot, and the directory with the stamp of that index.
+	Untouched bool
 }
 
 // Build returns an index in memory of all leases, by ascending address. It copies the times
-// of releases and the leases of earlier boots from the old index, as far as that is readable;
+// of releases and the origins of leases from the old index, as far as that is readable;
 // old may be nil, or invalid. revisit is the time from which a new index is needed, if any.
 func Build(leases []Lease, revisit time.Time, old *Index, node Node) (*Index, error) {
 	past := old.past(node)
-	x := newIndex(uint64(len(leases)+len(past.rests)), chunksOf(leases))
+	chunks := chunksOf(leases)
+	if past.inherits {
+		chunks *= 2 // for the second bitmap
+	}
+
+	x := newIndex(uint64(len(leases)+len(past.rests)), chunks)
 	if !revisit.IsZero() {
 		x.header.Revisit = revisit.UnixNano()
 	}
 
 	for _, l := range leases {
-		kind := past.kind(l)
+		origin := past.origin(l, node)
 		delete(past.rests, l.Addr)
 		delete(past.leases, l.Addr)
-		if err := x.take(l.Addr, l.Container, kind); err != nil {
+
+		err := x.take(l.Addr, l.Container)
+		if err == nil && l.File != 0 {
+			err = x.setOrigin(l, origin, node)
+		}
+		if err != nil {
 			return nil, err
 		}
 	}
@@ -61,42 +75,34 @@ func chunksOf(leases []Lease) (n uint64) {
 
 // past is the content of an earlier index, valid or not.
 type past struct {
-	thisBoot bool
-	began    time.Time // the boot time
-	leases   map[netip.Addr]entry
-	rests    map[netip.Addr]time.Time
+	boot      string
+	thisBoot  bool
+	untouched bool // it is of another boot, and the directory still has its stamp
+	inherits  bool // it may have leases of another boot
+	leases    map[netip.Addr]entry
+	rests     map[netip.Addr]time.Time
 }
 
 // past salvages the leases and release times of an old index for [Build]. x may be nil or damaged.
 func (x *Index) past(node Node) past {
-	p := past{began: node.Began, leases: map[netip.Addr]entry{}, rests: map[netip.Addr]time.Time{}}
+	p := past{leases: map[netip.Addr]entry{}, rests: map[netip.Addr]time.Time{}}
 	if x == nil {
 		return p
 	}
 
-	p.thisBoot = x.OfBoot(node.Boot)
+	p.boot, p.thisBoot = x.header.bootID(), x.OfBoot(node.Boot)
+	p.untouched = !p.thisBoot && node.Untouched
+	p.inherits = p.untouched
 	_ = x.entries.each(skipBadPages, func(slot []byte) { // cannot fail in this mode
 		switch e := decodeEntry(slot); e.kind {
 		case kindRest:
 			p.rests[e.addr.addr()] = e.at
 		case kindLease, kindEarlier:
 			p.leases[e.addr.addr()] = e
+			p.inherits = p.inherits || e.origin.boot != node.origin(e.origin.file).boot
 		}
 	})
 	return p
-}
-
-// kind returns whether a lease is of this boot or an earlier one. A lease in an index of this
-// boot keeps its kind, even if the clock has changed. For other leases the file's mtime decides,
-// which is set once and may be truncated to the second.
-func (p past) kind(l Lease) byte {
-	if e, ok := p.leases[l.Addr]; ok && p.thisBoot && e.key == leaseKey(l.Container) {
-		return e.kind
-	}
-	if !p.began.IsZero() && l.Written.Add(time.Second).Before(p.began) {
-		return kindEarlier
-	}
-	return kindLease
 }
 
 // resting returns the free addresses that are in quarantine, with their release times. A lease that has

@@ -191,7 +191,7 @@ func TestIndexOfOneContainerWithManyLeases(t *testing.T) {
 	addr := netip.MustParseAddr("10.1.0.0")
 	var all []netip.Addr
 	for range 1500 {
-		require.NoError(t, x.take(addr, "one", kindLease))
+		require.NoError(t, x.take(addr, "one"))
 		all = append(all, addr)
 		addr = addr.Next()
 	}
@@ -216,7 +216,7 @@ func TestIndexSkipsFullBlocks(t *testing.T) {
 	x := newIndex(70000, 300)
 	addr := netip.MustParseAddr("10.1.0.0")
 	for range 1 << 16 {
-		require.NoError(t, x.take(addr, "", kindLease))
+		require.NoError(t, x.take(addr, ""))
 		addr = addr.Next()
 	}
 	x, f := reopen(t, x, nil)
@@ -239,7 +239,7 @@ func TestIndexEndsOfTheAddressSpace(t *testing.T) {
 	x := newIndex(10, 10)
 	for _, text := range []string{"255.255.255.255", "ffff:ffff:ffff:ffff:ffff:ffff:ffff:ffff", "0.0.0.0", "::"} {
 		addr := netip.MustParseAddr(text)
-		require.NoError(t, x.take(addr, "a", kindLease))
+		require.NoError(t, x.take(addr, "a"))
 		free, err := x.NextFree(addr, addr, time.Time{}, time.Now())
 		require.NoError(t, err)
 		assert.False(t, free.IsValid(), text)
@@ -250,7 +250,7 @@ func TestIndexEndsOfTheAddressSpace(t *testing.T) {
 	addrs, err := x.Owned("a")
 	require.NoError(t, err)
 	assert.Len(t, addrs, 4)
-	require.ErrorIs(t, x.take(netip.MustParseAddr("::"), "a", kindLease), errDamaged)
+	require.ErrorIs(t, x.take(netip.MustParseAddr("::"), "a"), errDamaged)
 	require.ErrorIs(t, x.Release(netip.MustParseAddr("::1"), "a", time.Time{}), errDamaged)
 	require.ErrorIs(t, x.Release(netip.MustParseAddr("::"), "b", time.Time{}), errDamaged)
 }
@@ -318,7 +318,7 @@ func TestHeader(t *testing.T) {
 // Any damage of a page is detected.
 func TestDamagedPages(t *testing.T) {
 	x := newIndex(1, 1)
-	require.NoError(t, x.take(netip.MustParseAddr("10.1.0.2"), "a", kindLease))
+	require.NoError(t, x.take(netip.MustParseAddr("10.1.0.2"), "a"))
 	image := imageOf(t, x)
 	require.Len(t, image, 3*pageSize)
 	for _, at := range []int{0, 4, slotsAt, pageSize / 2, pageSize - 1} {
@@ -349,7 +349,7 @@ func FuzzIndex(f *testing.F) {
 	x := newIndex(3, 3)
 	for i, text := range []string{"10.1.0.2", "10.1.0.3", "fd00::2"} {
 		addr := netip.MustParseAddr(text)
-		if err := x.take(addr, fmt.Sprint("c", i%2), kindLease); err != nil {
+		if err := x.take(addr, fmt.Sprint("c", i%2)); err != nil {
 			f.Fatal(err)
 		}
 	}
@@ -390,7 +390,7 @@ func exercise(x *Index) {
 		_, _ = x.Rest(addr, now)
 		_ = x.Grow(now)
 		_ = x.Release(addr, "c0", now)
-		_ = x.take(addr, "c1", kindLease)
+		_ = x.take(addr, "c1")
 	}
 }
 
@@ -405,11 +405,11 @@ func TestIndexInAnyOrder(t *testing.T) {
 	x, y := newIndex(2000, 2000), newIndex(2000, 2000)
 	addrs := slices.Collect(maps.Keys(leases))
 	for _, a := range addrs {
-		require.NoError(t, x.take(a, leases[a], kindLease))
+		require.NoError(t, x.take(a, leases[a]))
 	}
 	slices.Reverse(addrs)
 	for _, a := range addrs {
-		require.NoError(t, y.take(a, leases[a], kindLease))
+		require.NoError(t, y.take(a, leases[a]))
 	}
 	for i := range 50 {
 		a, err := x.Owned(fmt.Sprint("c", i))

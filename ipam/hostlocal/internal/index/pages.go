@@ -15,7 +15,7 @@ import (
 const version = 1
 
 // BootSize is the maximum length of a boot ID, in bytes.
-const BootSize = 40
+const BootSize = 39
 
 // header is page 0 of the index, which decides whether the index is valid.
 //
@@ -26,10 +26,15 @@ const BootSize = 40
 // resolution of time, and an interrupted call leaves an invalid index. Only a restored backup may
 // have the stamp by chance, on a file system that stores seconds: the probability is one in 1,800.
 type header struct {
-	Magic    [16]byte
-	Version  uint32
-	Sum      uint32 // of the encoded header, with Sum as zero
-	Boot     [BootSize]byte
+	Magic   [16]byte
+	Version uint32
+	Sum     uint32 // of the encoded header, with Sum as zero
+	Boot    [BootSize]byte
+
+	// Inherited is 1 if the index was built with leases of an earlier boot. Versions without origins read it as the last
+	// byte of Boot, and so replace the index. They must, because they give a lease back to its container without a trace.
+	Inherited uint8
+
 	Sec      int64 // the stamp, in seconds and nanoseconds
 	Nsec     int64
 	Revisit  int64 // time from which a new index is needed, in nanoseconds; 0: none
@@ -42,7 +47,7 @@ type header struct {
 var magic = [16]byte{'c', 'n', 'i', 'k', 'i', 't', ' ', 'l', 'e', 'a', 's', 'e', 's', '\r', '\n', 0}
 
 // headerSize is the length of an encoded header.
-const headerSize = 16 + 4 + 4 + BootSize + 8 + 8 + 8 + 8 + 8 + 4 + 4
+const headerSize = 16 + 4 + 4 + BootSize + 1 + 8 + 8 + 8 + 8 + 8 + 4 + 4
 
 // maxPages is the maximum size of a valid table: two hundred million leases.
 const maxPages = 1 << 22
