@@ -5,7 +5,8 @@
 // second runtime. So [Judge] calls an attachment an orphan only if all of this holds:
 //
 //   - no runtime lists it;
-//   - it is older than [Network].Grace, because runtimes list a container only after its ADD;
+//   - it is known to be older than [Network].Grace, ten minutes by default, because runtimes list a container only
+//     after its ADD;
 //   - the host has no interface with its alias ([github.com/cnikit/cnikit/cni/netif.Owner]), and its namespace, if
 //     known, lacks its interface;
 //   - no network namespace has an address of its container. Judge reads the namespaces that have a process, an open

@@ -12,7 +12,7 @@ import (
 
 // Judge looks at the host only for an attachment that is neither listed nor young, so this example needs no privileges.
 func Example() {
-	network := orphan.Network{Name: "pods", Plugin: "bridge", Grace: 10 * time.Minute}
+	network := orphan.Network{Name: "pods", Plugin: "bridge"}
 	attachments := []orphan.Attachment{
 		{
 			Owner:     ipam.Owner{ContainerID: "web", IfName: "eth0"},

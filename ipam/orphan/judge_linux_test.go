@@ -34,7 +34,10 @@ func open(t *testing.T) (*cnitest.Namespace, *netif.Namespace) {
 // attachment has an address that other tests on this machine do not use.
 func attachment(container, ifName string) Attachment {
 	addr := netip.MustParseAddr(fmt.Sprintf("fd00:%x:%x::2", rand.N(1<<16), rand.N(1<<16)))
-	return Attachment{Owner: ipam.Owner{ContainerID: container, IfName: ifName}, Addresses: []netip.Addr{addr}}
+	return Attachment{
+		Owner: ipam.Owner{ContainerID: container, IfName: ifName}, Addresses: []netip.Addr{addr},
+		Written: time.Now().Add(-24 * time.Hour),
+	}
 }
 
 func states(t *testing.T, host *cnitest.Namespace, n Network, attachments ...Attachment) (all []State) {
@@ -66,6 +69,26 @@ func TestEvidence(t *testing.T) {
 		byAddress, attachment("a", "net1"), byPath, attachment("marked", "eth0"), attachment("marked", ""),
 		attachment("marked", "net1"), attachment("gone", "eth0")))
 	require.Equal(t, []State{Orphan}, states(t, host, Network{Name: "other"}, attachment("marked", "eth0")))
+}
+
+func TestAnAttachmentThatMayBeStartingIsNoOrphan(t *testing.T) {
+	t.Parallel()
+	host, _ := open(t)
+	old, young, undated := attachment("old", "eth0"), attachment("young", "eth0"), attachment("undated", "eth0")
+	young.Written, undated.Written = time.Now(), time.Time{}
+
+	n := Network{Name: "pods", Plugin: "bridge"}
+	assert.Equal(t, []State{Orphan, Young, Unknown}, states(t, host, n, old, young, undated))
+
+	n.Grace = -1
+	assert.Equal(t, []State{Orphan, Orphan, Orphan}, states(t, host, n, old, young, undated))
+}
+
+func TestALinkProtectsAnOwnerWithNodeAndPod(t *testing.T) {
+	a := attachment("web", "eth0")
+	seen := scanResult{hostLinks: map[ipam.Owner]string{a.Owner: "veth0"}}
+	a.Node, a.Pod = "a", "shop/web"
+	assert.Equal(t, InUse, seen.verdict(a, "").State)
 }
 
 // Only a socket keeps the container's namespace, so that it is as hidden as without the host's processes and mounts.

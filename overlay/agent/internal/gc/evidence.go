@@ -155,7 +155,8 @@ func orphans(ctx context.Context, network string, subnets []netip.Prefix, leases
 		attachments[i] = orphan.Attachment{Owner: l.Owner, Addresses: []netip.Addr{l.Address}}
 	}
 
-	paired := orphan.Network{Name: network, Plugin: conflist.PTPType, Subnets: subnets} // as our plugins, by any name
+	// The plugin is one of ours, by any name. Reclaim checks the age itself.
+	paired := orphan.Network{Name: network, Plugin: conflist.PTPType, Subnets: subnets, Grace: noGrace}
 	verdicts, err := orphan.Judge(ctx, paired, attachments)
 	for i, v := range verdicts {
 		switch v.State {
