@@ -16,6 +16,9 @@
 // links are not supported, the file is created under its own name, as host-local does. File and name are on disk before
 // a call succeeds; [Options] says exactly when. The file's modification time is that of its owner's last allocation.
 //
+// If the call names a network ([ipam.WithNetwork]), the file gets it as the extended attribute user.cnikit.network,
+// where the file system allows that.
+//
 // # The index
 //
 // An index beside the prepared file lists the leases of each container and the free addresses, so that the cost of a

@@ -34,6 +34,9 @@ type system interface {
 	Identify(path string) uint64
 	// IsLocal reports whether a directory is on a file system that only one machine can mount.
 	IsLocal(dir string) bool
+	// Attribute returns an extended attribute (xattr(7)), or "" if the file lacks it.
+	Attribute(path, name string) (string, error)
+	SetAttribute(path, name, value string) error
 	// Hostname returns "" if the name is unknown.
 	Hostname() string
 }

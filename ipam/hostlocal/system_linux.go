@@ -2,6 +2,7 @@ package hostlocal
 
 import (
 	"encoding/binary"
+	"errors"
 	"hash/fnv"
 
 	"golang.org/x/sys/unix"
@@ -45,4 +46,24 @@ func (host) IsLocal(dir string) bool {
 		return true
 	}
 	return false
+}
+
+func (host) Attribute(path, name string) (string, error) {
+	size, err := unix.Lgetxattr(path, name, nil)
+	if errors.Is(err, unix.ENODATA) {
+		return "", nil
+	}
+	if err != nil {
+		return "", err
+	}
+
+	value := make([]byte, size)
+	if _, err := unix.Lgetxattr(path, name, value); err != nil {
+		return "", err
+	}
+	return string(value), nil
+}
+
+func (host) SetAttribute(path, name, value string) error {
+	return unix.Lsetxattr(path, name, []byte(value), 0)
 }

@@ -11,6 +11,10 @@
 // the function of Over reads its own keys from [cni.Request].RawConfig. The configuration then needs no ranges, though
 // "exclude" is rejected without them, and CHECK takes the ranges from the allocator's Usage.
 //
+// Several networks can share that allocator: the GC of one keeps the leases of the others, see [ipam.WithNetwork]. If
+// the leases are in a store of your own, which cannot record their network, the plugin remembers it only while its
+// process runs. Use Over then, and open a store for each [cni.Request].Network.
+//
 // # Commands
 //
 // ADD assigns one address of each range set, and the same addresses when it is repeated, with the routes of the

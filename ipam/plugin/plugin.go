@@ -28,13 +28,16 @@ type Open func(r *cni.Request[Config], sets []ipam.RangeSet) (ipam.Allocator, er
 
 // Plugin returns the plugin "cnikit-ipam", which keeps its leases in the directory
 // of the reference plugin, see package ipam/hostlocal.
-func Plugin() cni.Plugin[Config] { return Over(Type, openHostLocal) }
+func Plugin() cni.Plugin[Config] {
+	return server{open: openHostLocal, ranges: configuredRanges}.plugin(Type) // each network has its own directory
+}
 
 // Over returns a plugin of the given type that serves the allocators of open.
 func Over(typ string, open Open) cni.Plugin[Config] {
-	ranges := func(_ context.Context, c Config) ([]ipam.RangeSet, error) { return c.RangeSets() }
-	return server{open: open, ranges: ranges}.plugin(typ)
+	return server{open: keepingNetworksApart(open), ranges: configuredRanges}.plugin(typ)
 }
+
+func configuredRanges(_ context.Context, c Config) ([]ipam.RangeSet, error) { return c.RangeSets() }
 
 // New returns a plugin of the given type that serves an allocator with ranges of its own, such as
 // the pool of a node agent. It may find them during Allocate. Ranges in the configuration are refused.
@@ -49,7 +52,7 @@ func New(typ string, a ipam.Allocator) cni.Plugin[Config] {
 		}
 		return rangesOf(ctx, a)
 	}
-	return server{open: open, ranges: ranges}.plugin(typ)
+	return server{open: keepingNetworksApart(open), ranges: ranges}.plugin(typ)
 }
 
 // rangesOf returns the range sets that an allocator has found so far.

@@ -1,0 +1,191 @@
+package plugin
+
+import (
+	"context"
+	"fmt"
+	"net/netip"
+	"os"
+	"path/filepath"
+	"strings"
+	"testing"
+	"testing/synctest"
+
+	"github.com/stretchr/testify/assert"
+	"github.com/stretchr/testify/require"
+	"golang.org/x/sys/unix"
+
+	"github.com/cnikit/cnikit/cni"
+	"github.com/cnikit/cnikit/internal/test/testenv"
+	"github.com/cnikit/cnikit/ipam"
+	"github.com/cnikit/cnikit/ipam/hostlocal"
+)
+
+// A sharedPool serves several networks.
+type sharedPool struct {
+	t       *testing.T
+	store   ipam.Store
+	pool    *ipam.Pool
+	handler cni.Handler
+}
+
+func newSharedPool(t *testing.T, store ipam.Store) *sharedPool {
+	pool, err := ipam.NewPool(store, ipam.PoolOptions{},
+		ipam.RangeSet{{Subnet: netip.MustParsePrefix("10.1.0.0/24")}},
+		ipam.RangeSet{{Subnet: netip.MustParsePrefix("fd00::/64")}})
+	require.NoError(t, err)
+	return &sharedPool{t, store, pool, New("test", pool).Handler()}
+}
+
+// restart replaces the plugin by one that remembers nothing.
+func (p *sharedPool) restart() {
+	p.handler = Over("test", func(*cni.Request[Config], []ipam.RangeSet) (ipam.Allocator, error) {
+		return p.pool, nil
+	}).Handler()
+}
+
+func (p *sharedPool) call(command cni.Command, network, id string, valid ...string) {
+	var list []string
+	for _, id := range valid {
+		list = append(list, fmt.Sprintf(`{"containerID": %q, "ifname": "eth0"}`, id))
+	}
+	config := fmt.Sprintf(`{"cniVersion": "1.1.0", "name": %q, "cni.dev/valid-attachments": [%s]}`,
+		network, strings.Join(list, ","))
+
+	_, err := p.handler.Handle(p.t.Context(), cni.Invocation{
+		Command: command, ContainerID: id, IfName: "eth0", NetNS: "/proc/self/ns/net", Config: []byte(config),
+	})
+	assert.NoError(p.t, err)
+}
+
+func (p *sharedPool) add(network, id string) { p.call(cni.CommandAdd, network, id) }
+func (p *sharedPool) gc(network string, valid ...string) {
+	p.call(cni.CommandGC, network, "", valid...)
+}
+
+// addWithoutNetwork allocates as an earlier version did.
+func (p *sharedPool) addWithoutNetwork(id string) {
+	_, err := p.pool.Allocate(p.t.Context(), ipam.Owner{ContainerID: id, IfName: "eth0"}, ipam.Options{})
+	require.NoError(p.t, err)
+}
+
+// holds checks that exactly these containers have leases, one of each family.
+func (p *sharedPool) holds(ids ...string) {
+	p.t.Helper()
+	var holders []string
+	require.NoError(p.t, p.store.View(p.t.Context(), func(tx ipam.ReadTx) error {
+		for r, err := range tx.All() {
+			require.NoError(p.t, err)
+			holders = append(holders, r.Owner.ContainerID)
+		}
+		return nil
+	}))
+	assert.ElementsMatch(p.t, append(ids, ids...), holders)
+}
+
+// plainStore has only the methods of the interfaces, like a store of another project.
+type plainStore struct {
+	ipam.Store
+	viewing func() // may be nil
+}
+
+func (s plainStore) View(ctx context.Context, fn func(ipam.ReadTx) error) error {
+	if s.viewing != nil {
+		s.viewing()
+	}
+	return s.Store.View(ctx, func(tx ipam.ReadTx) error { return fn(struct{ ipam.ReadTx }{tx}) })
+}
+
+func (s plainStore) Update(ctx context.Context, fn func(ipam.Tx) error) error {
+	return s.Store.Update(ctx, func(tx ipam.Tx) error { return fn(struct{ ipam.Tx }{tx}) })
+}
+
+func inMemory(*testing.T) ipam.Store { return ipam.NewMemory(ipam.MemoryOptions{}) }
+
+func inDirectory(t *testing.T, dataDir, name string) ipam.Store {
+	testenv.Probed(t, 6, 6, "user attributes, also on tmpfs", unix.Setxattr(dataDir, "user.test", nil, 0))
+	store, err := hostlocal.New(dataDir, name, hostlocal.Options{NoSync: true})
+	require.NoError(t, err)
+	return store
+}
+
+func ourStores() map[string]func(*testing.T) ipam.Store {
+	return map[string]func(*testing.T) ipam.Store{
+		"memory":                inMemory,
+		"directory of the pool": func(t *testing.T) ipam.Store { return inDirectory(t, t.TempDir(), "pool") },
+		"directory of blue":     func(t *testing.T) ipam.Store { return inDirectory(t, t.TempDir(), "blue") },
+	}
+}
+
+func TestGCKeepsTheLeasesOfOtherNetworks(t *testing.T) {
+	stores := ourStores()
+	stores["another project's"] = func(t *testing.T) ipam.Store { return plainStore{Store: inMemory(t)} }
+	for name, fresh := range stores {
+		t.Run(name, func(t *testing.T) {
+			p := newSharedPool(t, fresh(t))
+			p.addWithoutNetwork("old")
+			p.add("blue", "web")
+			p.gc("blue", "web")
+			p.holds("web")
+
+			p.add("blue", "lost")
+			p.add("red", "db")
+			p.gc("green")
+			p.holds("web", "lost", "db")
+
+			p.gc("blue", "web")
+			p.holds("web", "db")
+			p.gc("red")
+			p.holds("web")
+		})
+	}
+}
+
+func TestOurStoresRememberTheNetworks(t *testing.T) {
+	for name, fresh := range ourStores() {
+		t.Run(name, func(t *testing.T) {
+			p := newSharedPool(t, fresh(t))
+			p.addWithoutNetwork("old")
+			p.add("blue", "lost")
+			p.add("red", "db")
+
+			p.restart()
+			p.gc("blue")
+			p.holds("old", "db")
+
+			p.add("blue", "db") // fails later, because the interface exists
+			p.call(cni.CommandDel, "blue", "db")
+			p.call(cni.CommandDel, "blue", "db")
+			p.call(cni.CommandDel, "blue", "old")
+			p.holds("db")
+
+			require.NoError(t, p.pool.Retain(t.Context(), nil))
+			p.holds()
+		})
+	}
+}
+
+func TestADirectoryCanBeRenamedWithItsNetwork(t *testing.T) {
+	dir := t.TempDir()
+	newSharedPool(t, inDirectory(t, dir, "blue")).add("blue", "web")
+	require.NoError(t, os.Rename(filepath.Join(dir, "blue"), filepath.Join(dir, "red")))
+
+	p := newSharedPool(t, inDirectory(t, dir, "red"))
+	p.call(cni.CommandDel, "red", "web")
+	p.holds()
+}
+
+func TestAnADDDuringTheGCOfAnotherNetwork(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		proceed := make(chan struct{})
+		p := newSharedPool(t, plainStore{inMemory(t), func() { <-proceed }})
+
+		go p.gc("blue")
+		synctest.Wait()
+		go p.add("red", "db")
+		synctest.Wait()
+
+		close(proceed)
+		synctest.Wait()
+		p.holds("db")
+	})
+}
