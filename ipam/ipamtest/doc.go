@@ -2,7 +2,8 @@
 //
 //   - [Store] and [Allocator] check that an implementation meets the contract of [ipam.Store] and [ipam.Allocator]: a
 //     subtest for each rule, named after it.
-//   - [SharedStore] checks the further rules for a store that several nodes share.
+//   - [SharedStore] checks the further rules for a store that several nodes share, and [SharedAllocator] checks that
+//     your pools over it name their nodes.
 //   - [Oracle] runs random operations through a pool over a store and compares every answer with a simple model.
 //   - [Fake] is an allocator with real state for tests of code that uses an allocator: it enforces the rules, fails on
 //     demand, and prints its leases.

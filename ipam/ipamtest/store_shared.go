@@ -11,10 +11,10 @@ import (
 	"github.com/cnikit/cnikit/ipam"
 )
 
-// SharedStore checks a store that several nodes share, in a subtest for each rule; run [Store] too. fresh
-// creates a new and empty database, which keeps release times for the duration rest, and returns the
-// stores through which two nodes use it. They must not share more than real nodes do: give each its own
-// connection, cache and lock. fresh may stop the test and register cleanups.
+// SharedStore checks a store that several nodes share, in a subtest for each rule; run [Store] and
+// [SharedAllocator] too. fresh creates a new and empty database, which keeps release times for the
+// duration rest, and returns the stores through which two nodes use it. They must not share more than real
+// nodes do: give each its own connection, cache and lock. fresh may stop the test and register cleanups.
 func SharedStore(t *testing.T, fresh func(t *testing.T, rest time.Duration) (a, b ipam.Store)) {
 	t.Helper()
 	for _, r := range sharedRules() {

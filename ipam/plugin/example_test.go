@@ -83,26 +83,3 @@ func ExampleNew() {
 	// Output:
 	// {"cniVersion":"1.1.0","ips":[{"address":"10.1.0.2/24","gateway":"10.1.0.1"}]} <nil>
 }
-
-// Nodes that share a store name themselves, so that the GC of one node keeps the leases of the others.
-func ExampleOver_cluster() {
-	shared := ipam.NewMemory(ipam.MemoryOptions{})
-	serve := func(node string) cni.Plugin[plugin.Config] {
-		return plugin.Over("cluster-ipam", func(_ *cni.Request[plugin.Config], sets []ipam.RangeSet) (ipam.Allocator, error) {
-			return ipam.NewPool(shared, ipam.PoolOptions{Node: node}, sets...)
-		})
-	}
-	const config = `{"cniVersion": "1.1.0", "name": "lan", "ipam": {"subnet": "10.1.0.0/24"}`
-	_, errAdd := serve("a").Handler().Handle(context.Background(), cni.Invocation{
-		Command: cni.CommandAdd, ContainerID: "4d1f", IfName: "net1", NetNS: "/proc/self/ns/net",
-		Args: "K8S_POD_NAMESPACE=shop;K8S_POD_NAME=web", Config: []byte(config + `}`),
-	})
-	_, errGC := serve("b").Handler().Handle(context.Background(), cni.Invocation{
-		Command: cni.CommandGC, Config: []byte(config + `, "cni.dev/valid-attachments": []}`),
-	})
-	fmt.Println(errAdd, errGC)
-	fmt.Print(shared)
-	// Output:
-	// <nil> <nil>
-	// 10.1.0.2 4d1f/net1 of pod shop/web on node a
-}
