@@ -11,7 +11,6 @@ import (
 	"os"
 	"path/filepath"
 	"slices"
-	"strings"
 	"time"
 
 	"github.com/cnikit/cnikit/cni/chain"
@@ -29,9 +28,6 @@ type network struct {
 	store   *hostlocal.Store
 	pool    *ipam.Pool
 }
-
-// hostLocalTypes returns the IPAM plugins that store their leases as host-local does.
-func hostLocalTypes() []string { return []string{"cnikit-ipam", "host-local"} }
 
 // open reads the configuration of a network and opens its leases. It refuses other IPAM plugins,
 // because the directory would belong to another network.
@@ -53,12 +49,12 @@ func open(path string, anyType bool) (*network, error) {
 
 		switch {
 		case c.IPAM.Type == "":
-		case anyType || slices.Contains(hostLocalTypes(), c.IPAM.Type):
+		case anyType || c.UsesStore(list.Name):
 			return openConfig(list.Name, p.Type, c)
 		default:
 			return nil, fmt.Errorf(
 				"%s: ipam.type %q is not known to store leases in host-local's format (known types: %s); pass -any-type if it does",
-				path, c.IPAM.Type, strings.Join(hostLocalTypes(), ", "))
+				path, c.IPAM.Type, plugin.Type+", host-local")
 		}
 	}
 	return nil, fmt.Errorf("%s: no plugin has the key ipam.type; pass the configuration of a network that uses IPAM", path)

@@ -1,7 +1,6 @@
 package plugin
 
 import (
-	"cmp"
 	"encoding/json"
 	"errors"
 	"fmt"
@@ -114,7 +113,7 @@ func (c Config) Validate() error {
 // reports, because cleaning up does not need it.
 func (c Config) Store(network string) (*hostlocal.Store, error) {
 	o, _ := c.PoolOptions()
-	return hostlocal.New(cmp.Or(c.IPAM.DataDir, hostlocal.DefaultDataDir), network, hostlocal.Options{Rest: o.Quarantine})
+	return hostlocal.New(c.dataDir(), network, hostlocal.Options{Rest: o.Quarantine})
 }
 
 // PoolOptions returns the options of the pool. An error is a [*cni.FieldError].

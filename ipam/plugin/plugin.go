@@ -247,6 +247,7 @@ func (s server) add(ctx context.Context, r *cni.Request[Config]) (*cni.Result, e
 	}
 
 	leases, err := a.Allocate(ctx, owner(r), opts)
+	recordType(r, a, leases)
 	switch {
 	case err == nil && len(leases) == 0, len(sets)+len(opts.Requested) == 0 && errors.Is(err, ipam.ErrNotAllocatable):
 		return nil, missingRanges()
@@ -345,10 +346,10 @@ func (s server) status(ctx context.Context, r *cni.Request[Config]) error {
 
 // CheckFree returns an error that matches [ipam.ErrExhausted] if a network does not have an
 // address for the next ADD. STATUS only logs this by default, so node agents can report it.
-// configuration is the text of a conflist or of a single plugin. CheckFree reads the directories
-// of cnikit-ipam and host-local, and skips other IPAM plugins. The cost does not grow with the
-// number of leases while only cnikit-ipam writes there. If the directory does not exist, every
-// address is free.
+// configuration is the text of a conflist or of a single plugin. CheckFree skips the IPAM plugins
+// that keep their leases elsewhere, see [Config.UsesStore]. The cost does not grow with the number
+// of leases while only this package writes to the directory. If that does not exist, every address
+// is free.
 func CheckFree(ctx context.Context, configuration []byte) error {
 	return eachPool(configuration, func(pool *ipam.Pool) error { return pool.Status(ctx) })
 }
@@ -363,7 +364,7 @@ func Usage(ctx context.Context, configuration []byte) (sets []ipam.SetUsage, _ e
 	return sets, err
 }
 
-// eachPool visits the pool of each plugin whose IPAM is cnikit-ipam or host-local, and joins their errors.
+// eachPool visits the pool of each plugin whose IPAM uses the store, and joins their errors.
 func eachPool(configuration []byte, visit func(*ipam.Pool) error) error {
 	list, err := document.ParseConflist(configuration)
 	if err != nil {
@@ -377,15 +378,12 @@ func eachPool(configuration []byte, visit func(*ipam.Pool) error) error {
 			errs = append(errs, fmt.Errorf("read plugin %d of network %q: %w", i, list.Name, err))
 			continue
 		}
-		if c.IPAM.Type == Type || c.IPAM.Type == referenceType {
+		if c.UsesStore(list.Name) {
 			errs = append(errs, c.withPool(list.Name, visit))
 		}
 	}
 	return errors.Join(errs...)
 }
-
-// referenceType is the type of the reference plugin, which uses the same directory.
-const referenceType = "host-local"
 
 func (c Config) withPool(network string, visit func(*ipam.Pool) error) error {
 	sets, err := c.RangeSets()
@@ -397,7 +395,7 @@ func (c Config) withPool(network string, visit func(*ipam.Pool) error) error {
 		return err
 	}
 
-	pool, err := hostlocal.NewPool(cmp.Or(c.IPAM.DataDir, hostlocal.DefaultDataDir), network, opts, sets...)
+	pool, err := hostlocal.NewPool(c.dataDir(), network, opts, sets...)
 	if err != nil {
 		return err
 	}
