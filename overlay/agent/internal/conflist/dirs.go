@@ -25,8 +25,9 @@ type writtenDir struct {
 }
 
 // LeaseDir returns the data directory of the plugin's IPAM, or "" unless that uses the format of host-local.
-func (k Keys) LeaseDir() string {
-	if k.IPAM.Type != plugin.Type && k.IPAM.Type != "host-local" {
+func (k Keys) LeaseDir(network string) string {
+	config := plugin.Config{IPAM: plugin.IPAM{Type: k.IPAM.Type, DataDir: k.IPAM.DataDir}}
+	if !config.UsesStore(network) {
 		return ""
 	}
 	return cmp.Or(k.IPAM.DataDir, hostlocal.DefaultDataDir)
@@ -39,11 +40,12 @@ func (k *Keeper) writtenDirs(conflist []byte) (dirs []writtenDir) {
 	}
 
 	for _, p := range KeysOf(conflist) {
-		if dataDir := p.LeaseDir(); dataDir != "" {
+		dataDir := p.LeaseDir(k.Network)
+		if dataDir != "" {
 			dirs = append(dirs, writtenDir{path: filepath.Join(dataDir, k.Network), content: "leases"})
 		}
-		if p.IPAM.Type == plugin.Type {
-			dirs = append(dirs, writtenDir{path: filepath.Join(p.LeaseDir(), ".cnikit", k.Network), content: "leases"})
+		if dataDir != "" && p.IPAM.Type != "host-local" {
+			dirs = append(dirs, writtenDir{path: filepath.Join(dataDir, ".cnikit", k.Network), content: "leases"})
 		}
 		if p.Notify == NoticesType {
 			dirs = append(dirs, writtenDir{path: RecordsDir(k.DataDir, k.Network), content: "pod records"})

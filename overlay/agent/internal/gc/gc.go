@@ -79,7 +79,12 @@ func (s Settings) Print(ctx context.Context, to io.Writer) error {
 	collector := s
 	collector.byLinks = s.DryRun || !s.Exclusive
 
-	all := s.sweep(ctx, collector.collect)
+	all := s.sweep(ctx, func(ctx context.Context, list *chain.List, note func(result, text string)) error {
+		for _, kind := range unreadIPAM(list) {
+			note(resultSkipped, "the leases of "+kind+", because it is not known to keep any in host-local's format")
+		}
+		return collector.collect(ctx, list, note)
+	})
 	if s.Check {
 		all = append(all, s.sweep(ctx, s.checkPods)...)
 	}

@@ -60,7 +60,7 @@ func (r *Reclaimer) readConflist() (_ conflist.File, ok bool) {
 	}
 
 	first := conflist.KeysOf(file.Text)[0]
-	return file, r.Files.IsBridgeOrPTP(first.Type) && first.LeaseDir() != ""
+	return file, r.Files.IsBridgeOrPTP(first.Type) && first.LeaseDir(file.Name) != ""
 }
 
 // Reclaim frees the leases that earlier calls have also found without a pod, and returns their number.
@@ -112,7 +112,7 @@ func (r *Reclaimer) Confirming() bool {
 
 // readLeases returns the leases of a conflist's first plugin.
 func readLeases(ctx context.Context, file conflist.File) (all []lease, _ error) {
-	dataDir := conflist.KeysOf(file.Text)[0].LeaseDir()
+	dataDir := conflist.KeysOf(file.Text)[0].LeaseDir(file.Name)
 	reservations, err := host.Leases(ctx, dataDir, file.Name)
 	for _, r := range reservations {
 		if l, exists := leaseOf(filepath.Join(dataDir, file.Name), r); exists {
@@ -146,7 +146,7 @@ func (r *Reclaimer) release(ctx context.Context, file conflist.File, leases []le
 	ctx, cancel := context.WithTimeout(ctx, host.AskTimeout)
 	defer cancel()
 
-	dir := filepath.Join(conflist.KeysOf(file.Text)[0].LeaseDir(), file.Name)
+	dir := filepath.Join(conflist.KeysOf(file.Text)[0].LeaseDir(file.Name), file.Name)
 	err = store.Update(ctx, func(tx ipam.Tx) error {
 		for _, l := range leases {
 			if current, _ := leaseOf(dir, l.Reservation); current != l {
