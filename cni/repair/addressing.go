@@ -11,7 +11,6 @@ import (
 	"github.com/cnikit/cnikit/cni/internal/pair"
 	"github.com/cnikit/cnikit/cni/netif"
 	"github.com/cnikit/cnikit/ipam"
-	ipamplugin "github.com/cnikit/cnikit/ipam/plugin"
 )
 
 // nodeState has the addresses, routes and settings of the node that routed pods need.
@@ -219,10 +218,10 @@ type leases struct {
 	byOwner map[ipam.Owner][]netip.Addr
 }
 
-// readLeases returns the leases of cnikit-ipam and host-local, and none for other IPAM plugins.
+// readLeases returns the leases in host-local's directory, and none for an IPAM plugin that doesn't use it.
 func (a *addressing) readLeases(ctx context.Context, network string) (leases, error) {
 	all := leases{map[netip.Addr]ipam.Owner{}, map[ipam.Owner][]netip.Addr{}}
-	if kind := a.plugin.IPAM.Type; kind != ipamplugin.Type && kind != "host-local" {
+	if !a.plugin.ipam.UsesStore(network) {
 		return all, nil
 	}
 

@@ -14,7 +14,6 @@ import (
 	"github.com/cnikit/cnikit/internal/kernel/neighbor"
 	"github.com/cnikit/cnikit/internal/kernel/nl"
 	"github.com/cnikit/cnikit/ipam"
-	ipamplugin "github.com/cnikit/cnikit/ipam/plugin"
 )
 
 // recheckAfter is how long a port without events counts as protected.
@@ -280,7 +279,7 @@ func (b *bridgeLook) hasPortOf(holder ipam.Owner) bool {
 
 // leasesOf returns the leases of an attachment, as far as they can be read.
 func (a *addressing) leasesOf(ctx context.Context, o netif.Owner) (addrs []netip.Addr) {
-	if kind := a.plugin.IPAM.Type; kind != ipamplugin.Type && kind != "host-local" {
+	if !a.plugin.ipam.UsesStore(o.Network) {
 		return nil
 	}
 
