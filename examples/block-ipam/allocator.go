@@ -93,6 +93,7 @@ func (a *allocator) allocateFrom(ctx context.Context, blocks []netip.Prefix, o i
 ) ([]ipam.Lease, error) {
 	parts := make([]ipam.RangeSet, len(a.sets))
 	for i, set := range a.sets {
+		set = a.withoutGateways(set)
 		for _, block := range blocks {
 			parts[i] = append(parts[i], within(set, block)...)
 		}
@@ -106,6 +107,21 @@ func (a *allocator) allocateFrom(ctx context.Context, blocks []netip.Prefix, o i
 		return nil, err
 	}
 	return pool.Allocate(ctx, o, opts)
+}
+
+// withoutGateways excludes the gateways of all ranges from a set, because a pool knows only those of its own ranges.
+func (a *allocator) withoutGateways(set ipam.RangeSet) (rest ipam.RangeSet) {
+	all := slices.Concat(a.sets...)
+	for _, r := range set {
+		r.Exclude = slices.Clone(r.Exclude)
+		for _, other := range all {
+			if gateway := other.Gateway; gateway != r.Gateway && r.Contains(gateway) {
+				r.Exclude = append(r.Exclude, netip.PrefixFrom(gateway, gateway.BitLen()))
+			}
+		}
+		rest = append(rest, r)
+	}
+	return rest
 }
 
 // within returns the parts of a set that lie in a block.

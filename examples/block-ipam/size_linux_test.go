@@ -118,3 +118,20 @@ func TestEarlierBlocksStay(t *testing.T) {
 		require.True(t, block.Contains(addr), addr)
 	}
 }
+
+func TestTheGatewayOfAnotherRangeIsNotAssigned(t *testing.T) {
+	subnet := netip.MustParsePrefix("10.88.0.0/24")
+	sets, err := ipam.NormalizeSets([]ipam.RangeSet{{
+		{Subnet: subnet, End: netip.MustParseAddr("10.88.0.127"), Gateway: netip.MustParseAddr("10.88.0.254")},
+		{Subnet: subnet, Start: netip.MustParseAddr("10.88.0.128"), Gateway: netip.MustParseAddr("10.88.0.8")},
+	}})
+	require.NoError(t, err)
+	leases, err := hostlocal.New(t.TempDir(), "net", hostlocal.Options{})
+	require.NoError(t, err)
+
+	a := allocator{sets: sets, leases: leases}
+	blocks := []netip.Prefix{netip.MustParsePrefix("10.88.0.8/29")}
+	got, err := a.allocateFrom(t.Context(), blocks, ipam.Owner{ContainerID: "web", IfName: "eth0"}, ipam.Options{})
+	require.NoError(t, err)
+	require.Equal(t, "10.88.0.9/24", got[0].Address.String())
+}
