@@ -149,13 +149,17 @@ func (n *network) written(r ipam.Reservation) time.Time {
 	return info.ModTime()
 }
 
-// release frees each lease that still has the same owner.
-func (n *network) release(ctx context.Context, leases []lease) error {
-	return n.store.Update(ctx, func(tx ipam.Tx) error {
+// release frees each lease that no ADD has renewed since it was read, and returns their number.
+func (n *network) release(ctx context.Context, leases []lease) (released int, _ error) {
+	err := n.store.Update(ctx, func(tx ipam.Tx) error {
 		var errs []error
 		for _, l := range leases {
-			errs = append(errs, tx.Release(l.Address, l.Owner))
+			if n.written(l.Reservation).Equal(l.written) {
+				errs = append(errs, tx.Release(l.Address, l.Owner))
+				released++
+			}
 		}
 		return errors.Join(errs...)
 	})
+	return released, err
 }
