@@ -11,9 +11,9 @@ import (
 )
 
 // SharedAllocator checks that the allocators of two nodes can share their leases, in a subtest for each rule. It fails
-// for pools that lack [ipam.PoolOptions].Node, or have the same one. fresh creates a new and empty database, and returns
-// the allocators of two nodes over it, made by the same code as in your plugin. fresh may stop the test and register
-// cleanups.
+// for pools that lack [ipam.PoolOptions].Node, or have the same one. fresh creates a new and empty database, and
+// returns the allocators of two nodes over it, made by the same code as in your plugin. fresh may stop the test and
+// register cleanups.
 func SharedAllocator(t *testing.T, fresh func(t *testing.T, sets ...ipam.RangeSet) (a, b ipam.Allocator)) {
 	t.Helper()
 	for _, r := range nodeRules() {
