@@ -189,7 +189,8 @@ func (c crash) run(t *testing.T, how death) (died bool) {
 		require.NoError(t, err)
 	}
 	if how.power {
-		s.boot = bootedAt("another", time.Now().Add(-time.Second))
+		// The boot seems older than all files, so that no lease counts as ended and each must stay.
+		s.boot = bootedAt("another", time.Now().Add(-time.Hour))
 		loseHalf(s.indexPath())
 		system.losePower(s.dir)
 	}

@@ -19,24 +19,25 @@ func (s *Store) Stale(ctx context.Context) (stale []ipam.Reservation, err error)
 	}
 
 	err = s.view(ctx, func(t *tx) error {
-		return t.query(func(x *index.Index) error {
-			stale = nil
-			addrs, err := x.Earlier()
+		var addrs []netip.Addr
+		err := t.query(func(x *index.Index) (err error) {
+			addrs, err = x.Earlier()
+			return err
+		})
+		if err != nil {
+			return err
+		}
+
+		for _, addr := range addrs {
+			r, ended, err := t.ended(addr)
 			if err != nil {
 				return err
 			}
-
-			for _, addr := range addrs {
-				r, ended, err := t.ended(x, addr)
-				if err != nil {
-					return err
-				}
-				if ended {
-					stale = append(stale, r)
-				}
+			if ended {
+				stale = append(stale, r)
 			}
-			return nil
-		})
+		}
+		return nil
 	})
 	return stale, err
 }
@@ -47,36 +48,43 @@ const maxDoubts = 16
 
 // NextEnded returns the first reservation from first to last that [Store.Stale] would return, or the zero Reservation.
 // An [ipam.Pool] calls it when it has no other address.
-func (t *tx) NextEnded(first, last netip.Addr) (found ipam.Reservation, err error) {
-	err = t.query(func(x *index.Index) error {
-		for from, doubts := first, 0; from.IsValid() && doubts < maxDoubts; doubts++ {
-			addr, err := x.NextEarlier(from, last)
-			if !addr.IsValid() {
-				return err
-			}
-
-			r, ended, err := t.ended(x, addr)
-			if ended {
-				found = r
-			}
-			if ended || err != nil {
-				return err
-			}
-			from = addr.Next()
+func (t *tx) NextEnded(first, last netip.Addr) (ipam.Reservation, error) {
+	for doubts := 0; first.IsValid() && doubts < maxDoubts; doubts++ {
+		var addr netip.Addr
+		err := t.query(func(x *index.Index) (err error) {
+			addr, err = x.NextEarlier(first, last)
+			return err
+		})
+		if err != nil || !addr.IsValid() {
+			return ipam.Reservation{}, err
 		}
-		return nil
-	})
-	return found, err
+
+		r, ended, err := t.ended(addr)
+		if err != nil {
+			return ipam.Reservation{}, err
+		}
+		if ended {
+			return r, nil
+		}
+		first = addr.Next()
+	}
+	return ipam.Reservation{}, nil
 }
 
-// ended reports whether the container of a lease has ended with an earlier boot. The error is one of the index.
-func (t *tx) ended(x *index.Index, addr netip.Addr) (_ ipam.Reservation, ended bool, _ error) {
+// ended reports whether the container of a lease has ended with an earlier boot.
+func (t *tx) ended(addr netip.Addr) (_ ipam.Reservation, ended bool, _ error) {
 	r, err := t.read(addr.String())
+	if retryable(err) {
+		return ipam.Reservation{}, false, err
+	}
 	if err != nil || t.duringThisBoot(r.written) || !t.sys().IsLocal(t.store.dir) {
 		return ipam.Reservation{}, false, nil
 	}
 
-	ended, err = x.Ended(t.describe(addr, r.owner), t.node)
+	err = t.query(func(x *index.Index) (err error) {
+		ended, err = x.Ended(t.describe(addr, r.owner), t.node)
+		return err
+	})
 	return ipam.Reservation{Address: addr, Owner: r.owner}, ended, err
 }
 
