@@ -223,13 +223,13 @@ func TestImporterDependencies(t *testing.T) {
 		name = strings.TrimPrefix(name, "github.com/cnikit/cnikit/")
 		assert.Truef(t, slices.Contains([]string{
 			"command-line-arguments", "cni", "internal/document", "internal/names", "internal/ordered",
-			"internal/foreign",
+			"internal/foreign", "internal/nsthread",
 			"internal/inet", "internal/wait", "internal/flock", "internal/callbacks", // these need only the standard library
 		}, name) ||
 			strings.HasPrefix(name, "github.com/containernetworking/cni/pkg/"), "%s", name)
 	}
 	assert.Contains(t, packages, "github.com/cnikit/cnikit/cni")
-	assert.Less(t, len(packages), 16)
+	assert.Less(t, len(packages), 17)
 }
 
 // mistaken reports whether containerd treats the error of a DEL as success and forgets the

@@ -10,6 +10,8 @@ import (
 	"time"
 
 	"golang.org/x/sys/unix"
+
+	"github.com/cnikit/cnikit/internal/nsthread"
 )
 
 // New creates an anonymous network namespace. It exists as long as the handle, a process or
@@ -17,7 +19,7 @@ import (
 // also works inside "unshare -r".
 func New() (*NS, error) {
 	var n *NS
-	err := onThread(func() (err error) {
+	err := nsthread.Run(func() (err error) {
 		n, err = unshare()
 		return err
 	})
@@ -68,12 +70,12 @@ func createAt(path string) (*NS, error) {
 	}
 
 	var n *NS
-	err := onThread(func() (err error) {
+	err := nsthread.Run(func() (err error) {
 		if n, err = unshare(); err != nil {
 			return err
 		}
 
-		if err = unix.Mount(threadPath, path, "none", unix.MS_BIND, ""); err != nil {
+		if err = unix.Mount(nsthread.Path, path, "none", unix.MS_BIND, ""); err != nil {
 			_ = n.Close()
 			return fmt.Errorf("bind mount: %w", err)
 		}

@@ -5,16 +5,12 @@ import (
 	"fmt"
 	"io/fs"
 	"os"
-	"runtime"
-	"runtime/debug"
 
 	"github.com/vishvananda/netns"
 	"golang.org/x/sys/unix"
-)
 
-// threadPath is the network namespace of the calling thread. /proc/self would be the
-// namespace of the main thread.
-const threadPath = "/proc/thread-self/ns/net"
+	"github.com/cnikit/cnikit/internal/nsthread"
+)
 
 // NS is a handle on one network namespace. It holds an open nsfs descriptor, which
 // keeps the namespace alive until [NS.Close]. It is safe for concurrent use.
@@ -45,11 +41,11 @@ func Open(path string) (*NS, error) {
 // Current returns a handle on the network namespace of the calling thread. For a
 // goroutine that is not locked to its thread, this is the namespace of the process.
 func Current() (*NS, error) {
-	handle, err := netns.GetFromPath(threadPath)
+	handle, err := netns.GetFromPath(nsthread.Path)
 	if err != nil {
-		return nil, openError(threadPath, err)
+		return nil, openError(nsthread.Path, err)
 	}
-	return adopt(int(handle), threadPath)
+	return adopt(int(handle), nsthread.Path)
 }
 
 // adopt takes ownership of a descriptor. It checks the open file instead of the path, which may have changed.
@@ -140,7 +136,7 @@ func (n *NS) Close() error { return n.file.Close() }
 // A thread that cannot return to its own namespace (which belongs to a user namespace
 // in which the process has no capabilities) is terminated, never reused.
 func (n *NS) Do(fn func() error) error {
-	return onThread(func() error {
+	return nsthread.Run(func() error {
 		if err := n.enter(); err != nil {
 			return err
 		}
@@ -160,91 +156,16 @@ func (n *NS) Call(fn func() error) error {
 // isCurrent reports whether the calling thread is in the namespace.
 func (n *NS) isCurrent() bool {
 	var here unix.Stat_t
-	return unix.Stat(threadPath, &here) == nil && here.Ino == n.inode
+	return unix.Stat(nsthread.Path, &here) == nil && here.Ino == n.inode
 }
 
 // enter moves the calling thread to the namespace.
 func (n *NS) enter() error {
-	err := n.WithFd(func(fd int) error {
-		// setns(2) needs CAP_SYS_ADMIN even if the thread stays where it is.
-		if n.isCurrent() {
-			return nil
-		}
-		return netns.Set(netns.NsHandle(fd))
-	})
-
-	switch {
+	switch err := n.WithFd(nsthread.Enter); {
 	case errors.Is(err, unix.EPERM):
 		return fmt.Errorf("enter network namespace %s, which needs CAP_SYS_ADMIN: %w", n.path, err)
 	case err != nil:
 		return fmt.Errorf("enter network namespace %s: %w", n.path, err)
 	}
 	return nil
-}
-
-// outcome is the result of a function, or its panic.
-type outcome struct {
-	err      error
-	returned bool
-	panicked any    // the value, nil for Goexit
-	stack    []byte // of the panic
-}
-
-// onThread runs fn, which may change the network namespace of its thread, on a locked
-// thread and restores the namespace of that thread.
-func onThread(fn func() error) error {
-	done := make(chan outcome, 1)
-	go threadMain(fn, done)
-	o := <-done
-
-	switch {
-	case o.returned:
-		return o.err
-	case o.panicked != nil:
-		panic(fmt.Sprintf("%v\n\nin the network namespace:\n%s", o.panicked, o.stack))
-	default:
-		runtime.Goexit()
-		return nil
-	}
-}
-
-// threadMain leaves the thread locked if it cannot restore the namespace; the Go
-// runtime then ends the thread. It never uses the main thread: the runtime would keep
-// that thread, and /proc/PID/ns/net would show the wrong namespace.
-func threadMain(fn func() error, done chan<- outcome) {
-	runtime.LockOSThread()
-	if unix.Gettid() == unix.Getpid() {
-		// While this goroutine holds the main thread, the new one must run on another.
-		inner := make(chan outcome, 1)
-		go threadMain(fn, inner)
-		done <- <-inner
-		runtime.UnlockOSThread()
-		return
-	}
-
-	home, err := Current()
-	if err != nil {
-		runtime.UnlockOSThread()
-		done <- outcome{err: err, returned: true}
-		return
-	}
-
-	var o outcome
-	defer func() {
-		if !o.returned {
-			o.panicked = recover()
-			if o.panicked != nil {
-				o.stack = debug.Stack()
-			}
-		}
-
-		if home.enter() == nil {
-			runtime.UnlockOSThread()
-		}
-		_ = home.Close()
-		done <- o
-	}()
-
-	o.err = fn()
-	o.returned = true
 }

@@ -1,6 +1,6 @@
 //go:build !amd64 && !386
 
-package foreign
+package nsthread
 
 import "syscall"
 

@@ -1,3 +1,3 @@
-package foreign
+package nsthread
 
 const sysSetns = 308 // package syscall lacks it on this architecture
