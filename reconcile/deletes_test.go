@@ -14,7 +14,7 @@ import (
 )
 
 func TestSynced(t *testing.T) {
-	subtests(t, rules{{"nothing is deleted before the first replace", func(t *testing.T) {
+	subtests(t, rules{{"only what is unset is deleted before the first replace", func(t *testing.T) {
 		f := reconciletest.NewFake(vals{"old": 1, "a": 9})
 		tbl := reconcile.NewTable("one", f, opts{})
 		r := start(t, quiet, tbl)
@@ -27,7 +27,7 @@ func TestSynced(t *testing.T) {
 		require.False(t, tbl.Synced())
 		require.False(t, r.target("one").Converged)
 		require.ErrorContains(t, r.Status().Ready(0), "Replace has not been called")
-		require.Equal(t, vals{"old": 1, "a": 1, "b": 2}, f.Vals())
+		require.Equal(t, vals{"old": 1, "a": 1}, f.Vals())
 
 		tbl.Replace(vals{"a": 1})
 		pass(time.Second)

@@ -30,7 +30,7 @@
 // # Guarantees
 //
 //   - The engine writes only differences.
-//   - It deletes only after the table's first Replace: until then the desired state may be incomplete.
+//   - Before a table's first Replace it deletes only the keys that you unset: the desired state may be incomplete.
 //   - After a partial observation ([ErrPartial]) it only adds keys; it does not change or delete any.
 //   - It does not delete a surprising share of a target's keys at once ([Options].MaxDeleteShare); the deletes are held
 //     until a second full observation confirms them.

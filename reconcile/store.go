@@ -111,6 +111,7 @@ func (t *Table[K, V]) refresh(ctx context.Context, r *round) bool {
 	w.observeTries = 0
 	w.observeLog = logRecord{}
 
+	t.forgetAbsent(seen.vals)
 	t.pruneAttempts(r, now)
 	return true
 }

@@ -84,6 +84,7 @@ func (t *Table[K, V]) rememberWrite(r *round, w Write[K, V]) {
 
 	if w.Op == Remove {
 		delete(t.work.seen.vals, w.Key)
+		t.forgetDeleted(w.Key)
 		r.Deleted++
 		return
 	}
