@@ -135,7 +135,15 @@ func (r *requests) awaitServer(ctx context.Context, err error) time.Time {
 		if apierrors.IsTooManyRequests(err) {
 			limit = maxPause
 		}
-		pause := min(max(last, firstPause), limit) // the jitter makes it grow
-		return max(jitter(pause), r.health.remainingDelay())
+		return max(jitter(min(stepAfter(last), limit)), r.health.remainingDelay())
 	})
+}
+
+// stepAfter returns the step of the back-off that follows a pause, which includes its jitter.
+func stepAfter(last time.Duration) time.Duration {
+	step := firstPause
+	for step <= min(last, maxPause) {
+		step *= 2
+	}
+	return step
 }

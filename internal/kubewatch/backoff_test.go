@@ -292,3 +292,12 @@ func TestALongOutageDuringAKeptPauseCausesAList(t *testing.T) {
 		require.Error(t, r.awaitResume(ctx))
 	})
 }
+
+func TestThePausesBetweenProbesDoubleWhateverTheirJitter(t *testing.T) {
+	require.Equal(t, firstPause, stepAfter(0))
+	for step := firstPause; step < maxPause; step *= 2 {
+		require.Equal(t, 2*step, stepAfter(step))
+		require.Equal(t, 2*step, stepAfter(2*step-1))
+	}
+	require.GreaterOrEqual(t, stepAfter(time.Hour), maxPause)
+}
