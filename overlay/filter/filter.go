@@ -265,8 +265,18 @@ func (f *Backend) Targets() []reconcile.Target {
 
 // SetTopology implements [overlay.Backend].
 func (f *Backend) SetTopology(t overlay.Topology) error {
-	f.setNodes(t)
-	return f.Backend.SetTopology(t)
+	if t.Self == nil || isUsable(*t.Self) || f.self.Load() != nil {
+		f.setNodes(t)
+		return f.Backend.SetTopology(t)
+	}
+
+	// If the backend refuses this first node, the rules of an earlier process must stay. If it needs less than the rules
+	// do, its tunnel must still be protected.
+	err := f.Backend.SetTopology(t)
+	if !errors.As(err, new(hostnet.Refusal)) {
+		f.setNodes(t)
+	}
+	return err
 }
 
 // setNodes sets the desired members. If the topology lacks this node, it uses the last known one, because the wrapped

@@ -416,7 +416,6 @@ func TestNothingIsFilteredWithoutACompleteTopology(t *testing.T) {
 	require.Empty(t, s.b.ruleset())
 }
 
-// A Pod CIDR that grows replaces the earlier one.
 func TestALocalNodeThatTheBackendRefusesChangesNoRule(t *testing.T) {
 	t.Parallel()
 	s := newSite(t, filter.Config{})
@@ -438,6 +437,7 @@ func TestALocalNodeThatTheBackendRefusesChangesNoRule(t *testing.T) {
 	}
 }
 
+// A Pod CIDR that grows replaces the earlier one.
 func TestPodCIDRsChange(t *testing.T) {
 	s := newSite(t, filter.Config{})
 	for _, cidr := range []string{"10.244.2.0/23", "10.244.2.0/25", "10.244.2.0/24", "10.244.2.64/26", "10.244.2.0/23"} {

@@ -163,7 +163,7 @@ func (b *backend) SetTopology(t overlay.Topology) error {
 
 	if t.Self != nil {
 		if err := b.config.checkSelf(*t.Self); err != nil {
-			return fmt.Errorf("set topology of backend %s: local node %q: %w", b.Name(), t.Self.Name, err)
+			return b.refuse(*t.Self, err)
 		}
 	}
 
@@ -177,7 +177,7 @@ func (b *backend) SetTopology(t overlay.Topology) error {
 	var alias string
 	if b.config.Device != nil {
 		if err := b.config.checkDevice(here.link); err != nil {
-			return fmt.Errorf("set topology of backend %s: local node %q: %w", b.Name(), self.Name, err)
+			return b.refuse(self, err)
 		}
 		sysctls = hostnet.WantedSysctls(self, true, b.config.Description.Device)
 		alias = b.alias(here.link)
@@ -199,6 +199,10 @@ func (b *backend) SetTopology(t overlay.Topology) error {
 	b.sysctls.Replace(sysctls)
 	b.routes.Replace(want.routes)
 	return nil
+}
+
+func (b *backend) refuse(self overlay.Peer, err error) error {
+	return fmt.Errorf("set topology of backend %s: %w", b.Name(), hostnet.Refusal{Node: self.Name, Err: err})
 }
 
 // aliasPrefix returns the start of the link alias that identifies the backend's devices.

@@ -151,15 +151,17 @@ func TestSetTopologyRefusesABadSelf(t *testing.T) {
 	}
 }
 
-func TestALoneNodeMayLackPodCIDRsButNotLoseThem(t *testing.T) {
+// After a restart, the backend doesn't know which addresses its device would lose.
+func TestALoneNodeNeedsPodCIDRsToo(t *testing.T) {
 	b, err := New(Config{})
 	require.NoError(t, err)
-	with, without := testPeer(1), testPeer(1)
-	without.PodCIDRs = nil
+	self := testPeer(1)
+	self.PodCIDRs = nil
 
-	require.NoError(t, b.SetTopology(overlay.Topology{Self: &without}))
-	require.NoError(t, b.SetTopology(overlay.Topology{Self: &with}))
-	require.ErrorContains(t, b.SetTopology(overlay.Topology{Self: &without}), "podCIDRs=[]: missing")
+	var refusal *FieldError
+	require.ErrorAs(t, b.SetTopology(overlay.Topology{Self: &self}), &refusal)
+	assert.Equal(t, "podCIDRs", refusal.Key)
+	assert.False(t, b.addresses.Synced())
 }
 
 func TestALocalPodCIDRMayBeTheAddressOfItsBridge(t *testing.T) {

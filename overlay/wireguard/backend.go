@@ -226,8 +226,9 @@ func (b *Backend) advertise() (overlay.Parameters, map[string]string) {
 }
 
 // SetTopology implements [overlay.Backend]. A nil Self leaves the local node as it was, and still updates the peers.
-// The targets change nothing until a topology has had a Self. The error names invalid peers, which are
-// omitted. A peer without a usable key is not an error, but a problem in the description.
+// The targets change nothing until a topology has had a Self. One without an IP or Pod CIDRs is refused, and nothing
+// changes. Otherwise the error names invalid peers, which are omitted. A peer without a usable key is not an error, but
+// a problem in the description.
 func (b *Backend) SetTopology(t overlay.Topology) error {
 	w := b.wanted
 	w.Lock()
@@ -236,8 +237,8 @@ func (b *Backend) SetTopology(t overlay.Topology) error {
 	self := w.self
 	w.whole = false
 	if t.Self != nil {
-		if err := checkSelf(*t.Self, w.self); err != nil {
-			return fmt.Errorf("set topology: local node %q: %w", t.Self.Name, err)
+		if err := checkSelf(*t.Self); err != nil {
+			return fmt.Errorf("set topology: %w", hostnet.Refusal{Node: t.Self.Name, Err: err})
 		}
 		self = *t.Self
 		self.PodCIDRs = slices.Clone(self.PodCIDRs)

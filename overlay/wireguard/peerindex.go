@@ -142,11 +142,11 @@ func (x *peerIndex) check(p overlay.Peer) error {
 }
 
 // checkSelf refuses a local node whose device would have no underlay, or would lose its addresses and its guard.
-func checkSelf(self, last overlay.Peer) error {
+func checkSelf(self overlay.Peer) error {
 	if err := checkAddress(self.Underlay); err != nil {
 		return err
 	}
-	if len(self.PodCIDRs) == 0 && len(last.PodCIDRs) > 0 {
+	if len(self.PodCIDRs) == 0 {
 		return fmt.Errorf("pod CIDRs: %v", hostnet.NoPrefix())
 	}
 	return checkPods(self.PodCIDRs)

@@ -166,7 +166,10 @@ func TestTheLocalNodeDoesNotLoseItsPodCIDRs(t *testing.T) {
 	self, bare := sample(1, 1), sample(1, 1)
 	bare.PodCIDRs = nil
 
-	require.NoError(t, b.SetTopology(overlay.Topology{Self: &bare}), "there is nothing to lose yet")
+	require.Error(t, b.SetTopology(overlay.Topology{Self: &bare}), "an earlier process may have had some")
+	assert.False(t, b.addresses.Synced())
+	assert.False(t, b.guard.Synced())
+
 	require.NoError(t, b.SetTopology(overlay.Topology{Self: &self}))
 	require.ErrorContains(t, b.SetTopology(overlay.Topology{Self: &bare}), `local node "n1": pod CIDRs`)
 	assert.Equal(t, self.PodCIDRs, b.wanted.self.PodCIDRs)

@@ -14,6 +14,15 @@ type Fault struct{ Reason, Fix string }
 
 func (f *Fault) String() string { return f.Reason + "; " + f.Fix }
 
+// A Refusal is the error of a backend that has changed nothing, because the local node is unusable.
+type Refusal struct {
+	Node string
+	Err  error
+}
+
+func (r Refusal) Error() string { return fmt.Sprintf("local node %q: %v", r.Node, r.Err) }
+func (r Refusal) Unwrap() error { return r.Err }
+
 // NoPrefix returns the fault of a node without Pod CIDRs.
 func NoPrefix() *Fault {
 	return &Fault{"missing", "list the node's Pod CIDRs or, without pods, its tunnel IP as a /32 or /128"}
