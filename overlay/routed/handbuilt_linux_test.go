@@ -267,6 +267,7 @@ func (r *trial) spoilPeer(f fault, index int, before cnitest.State) {
 func (r *trial) namedPeers(t overlay.Topology) (names []string) {
 	err := r.backend.SetTopology(t)
 	if r.namesInError {
+		require.NotErrorAs(r, err, new(*vxlan.FieldError), "that would mean that nothing has changed")
 		for _, p := range t.Peers {
 			if err != nil && strings.Contains(err.Error(), fmt.Sprintf("peer %q", p.Name)) {
 				names = append(names, p.Name)

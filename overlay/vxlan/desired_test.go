@@ -164,6 +164,24 @@ func TestALoneNodeNeedsPodCIDRsToo(t *testing.T) {
 	assert.False(t, b.addresses.Synced())
 }
 
+func TestAPeersTunnelIsNoFieldError(t *testing.T) {
+	for _, tunnel := range []overlay.Parameters{{Port: 70000}, {VNI: 1 << 24}, {MTU: -1}} {
+		b, err := New(Config{})
+		require.NoError(t, err)
+		self, peer := testPeer(1), testPeer(2)
+		peer.Tunnel = tunnel
+		peers := []overlay.Peer{peer}
+
+		require.NoError(t, b.SetTopology(overlay.Topology{Self: &self}))
+		ofChange := b.ChangePeers(overlay.Change{Added: peers})
+		ofTopology := b.SetTopology(overlay.Topology{Self: &self, Peers: peers})
+		for _, err := range []error{ofChange, ofTopology} {
+			assert.ErrorContains(t, err, `peer "node2": tunnel`)
+			assert.NotErrorAs(t, err, new(*FieldError))
+		}
+	}
+}
+
 func TestALocalPodCIDRMayBeTheAddressOfItsBridge(t *testing.T) {
 	b, err := New(Config{})
 	require.NoError(t, err)
