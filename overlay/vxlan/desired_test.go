@@ -71,7 +71,7 @@ func TestDesireIsolatesBadPeers(t *testing.T) {
 		"our underlay": {
 			func(p *overlay.Peer) { p.Underlay = netip.MustParseAddr("192.0.2.1") }, "underlay address 192.0.2.1: ",
 		},
-		"port too large": {func(p *overlay.Peer) { p.Tunnel.Port = 1 << 16 }, "tunnel=port=65536: out of range"},
+		"port too large": {func(p *overlay.Peer) { p.Tunnel.Port = 1 << 16 }, "tunnel port=65536: out of range"},
 		"no MAC":         {func(p *overlay.Peer) { p.MAC = overlay.MAC{} }, "not a unicast address"},
 		"group MAC":      {func(p *overlay.Peer) { p.MAC[0] |= 1 }, "not a unicast address"},
 		"our MAC":        {func(p *overlay.Peer) { p.MAC = overlay.MAC{2, 0, 0, 0, 0, 1} }, "give each node its own"},
