@@ -217,6 +217,20 @@ func (c *Conn) SetAlias(l netlink.Link, alias string) error {
 	return c.setLink(fmt.Sprintf("set alias %q on link", alias), l, nlsys.NewRtAttr(unix.IFLA_IFALIAS, []byte(alias)))
 }
 
+// AddAltName gives a link an alternative name. It needs Linux 5.5.
+func (c *Conn) AddAltName(l netlink.Link, name string) error {
+	return c.onLink(fmt.Sprintf("add alternative name %s to link", name), l, func(l netlink.Link) error {
+		return c.plain.LinkAddAltName(l, name)
+	})
+}
+
+// DelAltName removes an alternative name from a link.
+func (c *Conn) DelAltName(l netlink.Link, name string) error {
+	return c.onLink(fmt.Sprintf("delete alternative name %s from link", name), l, func(l netlink.Link) error {
+		return c.plain.LinkDelAltName(l, name)
+	})
+}
+
 // SetMaster puts a link under a master: a bridge, bond or VRF.
 func (c *Conn) SetMaster(l, master netlink.Link) error {
 	const op = "set master of link"
