@@ -11,6 +11,7 @@ import (
 	"github.com/cnikit/cnikit/internal/inet"
 	"github.com/cnikit/cnikit/internal/kernel/nft"
 	"github.com/cnikit/cnikit/internal/kernel/nl"
+	"github.com/cnikit/cnikit/overlay/internal/tunnels"
 )
 
 // readHost finds the links in the kernel, so it does not depend on the plugin's notices.
@@ -85,7 +86,13 @@ func (k *kernel) isPodLink(l netlink.Link) bool {
 // isTunnel reports whether one of our backends has created the link for the network.
 func (k *kernel) isTunnel(l netlink.Link) bool {
 	alias := l.Attrs().Alias
-	return alias == "cnikit vxlan "+k.Network || alias == "cnikit wireguard "+k.Network
+	if alias == "cnikit vxlan "+k.Network || alias == "cnikit wireguard "+k.Network {
+		return true
+	}
+
+	// By default, a VXLAN backend names the network after its device.
+	isBackend := func(o tunnels.Owner) bool { return o.Device == k.Backend.Device }
+	return alias == "cnikit vxlan "+k.Backend.Device || slices.ContainsFunc(tunnels.Owners(l.Attrs().AltNames), isBackend)
 }
 
 // isRedirected reports whether a tc ingress filter redirects a link's packets to another link, as bandwidth plugins do.

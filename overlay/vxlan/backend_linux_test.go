@@ -30,6 +30,7 @@ func TestPodsReachEachOther(t *testing.T) {
 	a := f.nodes[0]
 	assert.Equal(t, `addr 10.244.1.0/32 dev cnikit.5000 scope 0
 addr fd00:10:244:1::/128 dev cnikit.5000 scope 0
+altname cnikit.5000-proto155-v5000p4789 dev cnikit.5000
 fdb MAC2 dev cnikit.5000 dst 192.0.2.2
 fdb MAC3 dev cnikit.5000 dst 192.0.2.3
 link cnikit.5000 vxlan mtu 1450 mac MAC1 alias "cnikit vxlan cnikit.5000" up vni 5000 port 4789 dev eth0 local 192.0.2.1
@@ -349,9 +350,8 @@ func TestClosedBackend(t *testing.T) {
 		b, err := vxlan.New(vxlan.Config{})
 		require.NoError(t, err)
 		require.NoError(t, b.Close())
-		require.NoError(t, b.SetTopology(overlay.Topology{Self: &overlay.Peer{
-			Name: "a", Underlay: netip.MustParseAddr("192.0.2.1"), MAC: overlay.MAC{2},
-		}}))
+		self := peerNumber(1)
+		require.NoError(t, b.SetTopology(overlay.Topology{Self: &self}))
 		assert.ErrorIs(t, b.Cleanup(t.Context()), fs.ErrClosed)
 		assert.ErrorIs(t, b.Watch(t.Context(), nil), fs.ErrClosed)
 		assert.Zero(t, b.MTU())

@@ -6,6 +6,7 @@ import (
 	"fmt"
 	"net/netip"
 	"slices"
+	"strconv"
 	"strings"
 	"time"
 	"unicode"
@@ -19,6 +20,9 @@ import (
 // overhead is the size that the tunnel adds to an inner packet over IPv4: outer IPv4
 // (20), UDP (8) and VXLAN (8) headers and the inner Ethernet header (14), in bytes.
 const overhead = 50
+
+// minRouteProtocol follows the protocols of the kernel and the administrator.
+const minRouteProtocol = 5
 
 // overheadOver returns the overhead for an underlay address. An IPv6 header has 20 bytes more.
 func overheadOver(underlay netip.Addr) int {
@@ -60,7 +64,7 @@ type Config struct {
 
 	// Network is the network's name in the device's alias. A device with this alias
 	// but another name is a leftover of an earlier configuration and is
-	// removed. Default: the name of the device. Set it, or Device, if the VNI may change.
+	// removed. Default: the name of the device.
 	Network string
 
 	// NetNS is the path of the network namespace of the backend; default: the namespace of
@@ -86,7 +90,7 @@ type Config struct {
 func (c Config) withDefaults() Config {
 	c.VNI = cmp.Or(c.VNI, 5000)
 	c.Port = cmp.Or(c.Port, 4789)
-	c.Device = cmp.Or(c.Device, fmt.Sprintf("cnikit.%d", c.VNI))
+	c.Device = cmp.Or(c.Device, defaultDevice(c.VNI))
 	c.RouteProtocol = cmp.Or(c.RouteProtocol, 155)
 	c.Network = cmp.Or(c.Network, c.Device)
 	c.Linger = cmp.Or(c.Linger, tunnels.Linger)
@@ -94,10 +98,21 @@ func (c Config) withDefaults() Config {
 	return c
 }
 
+// These are the starts of a default device name, and of any device's alias.
+const devicePrefix, aliasPrefix = "cnikit.", "cnikit vxlan "
+
+func defaultDevice(vni int) string { return devicePrefix + strconv.Itoa(vni) }
+
+// defaultDeviceIn returns the network in an alias, and whether it is the default one of some VNI.
+func defaultDeviceIn(alias string) (string, bool) {
+	vni, err := strconv.Atoi(strings.TrimPrefix(alias, aliasPrefix+devicePrefix))
+	return defaultDevice(vni), err == nil && alias == aliasPrefix+defaultDevice(vni)
+}
+
 func (c Config) tunnel() tunnels.ID { return tunnels.ID{Port: c.Port, VNI: c.VNI} }
 
 // alias returns the link alias that identifies the backend's devices.
-func (c Config) alias() string { return "cnikit vxlan " + c.Network }
+func (c Config) alias() string { return aliasPrefix + c.Network }
 
 // Validate checks the configuration without the kernel. It joins all errors, each a
 // [*FieldError].
@@ -115,7 +130,7 @@ func (c Config) Validate() error {
 	refuse(c.MTU != 0 && (c.MTU < hostnet.MinIPv6MTU || c.MTU > 65535-overhead), "mtu", c.MTU,
 		"not an MTU that IPv6 and VXLAN can use",
 		fmt.Sprintf("use %d to %d, or 0 for the underlay's MTU minus %d", hostnet.MinIPv6MTU, 65535-overhead, overhead))
-	refuse(c.RouteProtocol < 5 || c.RouteProtocol > 255, "routeProtocol", c.RouteProtocol,
+	refuse(c.RouteProtocol < minRouteProtocol || c.RouteProtocol > 255, "routeProtocol", c.RouteProtocol,
 		"not a usable route protocol number", "use 5 to 255; the kernel and the administrator use the lower ones")
 	for _, p := range c.PodRanges {
 		refuse(hostnet.CheckPrefix(p) != nil || p.Bits() == 0, "podRanges", p, "not a valid pod range",

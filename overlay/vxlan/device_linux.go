@@ -5,6 +5,7 @@ import (
 	"errors"
 	"fmt"
 	"net"
+	"slices"
 	"strings"
 
 	"github.com/vishvananda/netlink"
@@ -71,7 +72,9 @@ func (s devices) Observe(context.Context) (map[string]device, error) {
 // settings from the kernel, and may update the chosen MTU; see [kernel.desiredMTU].
 func (s devices) observeDevice(conn netConn, v *netlink.Vxlan, u hostnet.Uplink) (device, error) {
 	d := deviceOf(v)
-	d.Unmarked = v.Alias != s.kernel.config.alias()
+	keepsAlias := v.Alias != "" && v.Name != s.kernel.config.Device // of an earlier VNI
+	d.Unmarked = v.Alias != s.kernel.config.alias() && !keepsAlias
+	d.Unowned = !slices.Equal(tunnels.Owners(v.AltNames), s.kernel.wantedOwners())
 
 	if u.Index == 0 { // no link has the node's address now: the present device may still work
 		d.MTU = s.kernel.config.MTU
@@ -143,6 +146,9 @@ func (s devices) Apply(_ context.Context, name string, want device, _ *device) e
 		return err
 	}
 
+	if err := s.kernel.inherit(conn); err != nil {
+		return err
+	}
 	if err := s.handOver(conn, want); err != nil {
 		return err
 	}
@@ -229,6 +235,7 @@ func (s devices) create(conn netConn, name string, want device, u hostnet.Uplink
 	made.MAC = derived
 	made.Down = true
 	made.Unmarked = true
+	made.Unowned = true
 	made.LinkLocal = true
 	made.Offloads = s.kernel.config.SkipChecksumOffload
 	return &made, nil
@@ -277,6 +284,7 @@ func (s devices) applySettings(conn netConn, name string, want, have device, u h
 		do     func() error
 	}{
 		{have.Unmarked, func() error { return conn.SetAlias(link, s.kernel.config.alias()) }},
+		{have.Unowned, func() error { return s.kernel.recordOwner(conn, link) }},
 		{have.LinkLocal, func() error { return noLinkLocal(conn, link) }},
 		{have.MAC != want.MAC, func() error { return conn.SetMAC(link, want.MAC.HardwareAddr()) }},
 		{have.Local != want.Local || have.Underlay != "" || have.Learning, func() error {

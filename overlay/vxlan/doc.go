@@ -86,6 +86,10 @@
 // one, and back: start the backend, wait for [Backend.Essential], and advertise
 // [Backend.Tunnel].
 //
+// By default the VNI is a part of the device's name and alias. The backend then recognizes the earlier device by its
+// tunnel address and its route protocol, so change neither together with the VNI. The device records that protocol in
+// an alternative name (Linux 5.5). An older release's device shows it only in its routes, and stays if it has none.
+//
 // # Ownership
 //
 // The device is marked by its alias. The backend owns all state on it, and removes

@@ -46,6 +46,9 @@ func (s stepper) SetDown(l netlink.Link) error            { return s.step().SetD
 func (s stepper) SetMTU(l netlink.Link, v int) error      { return s.step().SetMTU(l, v) }
 func (s stepper) SetName(l netlink.Link, v string) error  { return s.step().SetName(l, v) }
 func (s stepper) SetAlias(l netlink.Link, v string) error { return s.step().SetAlias(l, v) }
+func (s stepper) AddAltName(l netlink.Link, v string) error {
+	return s.step().AddAltName(l, v)
+}
 func (s stepper) WriteAddress(l netlink.Link, v addressWrite) error {
 	return s.step().WriteAddress(l, v)
 }

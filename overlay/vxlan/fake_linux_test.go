@@ -28,6 +28,7 @@ type fakeKernel struct {
 	random    *rand.Rand
 	faults    float64 // probability of a fault of a call
 	lies      bool    // dumps also omit entries without an error
+	old       bool    // it lacks alternative names
 	refused   netip.Prefix
 	writes    int
 	lastWrite int // if set, later writes have no effect, as after a kill
@@ -242,6 +243,19 @@ func (k *fakeKernel) SetDown(l netlink.Link) error { return k.change(l, nl.LinkE
 
 func (k *fakeKernel) SetUp(l netlink.Link) error {
 	return k.change(l, nl.LinkEvent, func(v *netlink.Vxlan) { v.Flags |= net.FlagUp })
+}
+
+func (k *fakeKernel) AddAltName(l netlink.Link, name string) error {
+	if k.old {
+		return &nl.Error{Op: "fake", Err: unix.EOPNOTSUPP}
+	}
+	return k.change(l, nl.LinkEvent, func(v *netlink.Vxlan) { v.AltNames = append(slices.Clip(v.AltNames), name) })
+}
+
+func (k *fakeKernel) DelAltName(l netlink.Link, name string) error {
+	return k.change(l, nl.LinkEvent, func(v *netlink.Vxlan) {
+		v.AltNames = slices.DeleteFunc(slices.Clone(v.AltNames), func(other string) bool { return other == name })
+	})
 }
 
 func (k *fakeKernel) SetAlias(l netlink.Link, alias string) error {

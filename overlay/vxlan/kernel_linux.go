@@ -32,6 +32,7 @@ type kernel struct {
 
 	watchers      atomic.Int32 // running calls of Watch
 	routesTouched atomic.Bool  // another program may have changed routes to pods since their last dump
+	lacksAltNames atomic.Bool  // the kernel has refused one as unsupported
 
 	mu     sync.Mutex
 	conn   netConn
@@ -172,6 +173,8 @@ type netConn interface {
 	ChecksumOffload(link string) (bool, error)
 	DisableChecksumOffload(link string) error
 	SetAlias(netlink.Link, string) error
+	AddAltName(netlink.Link, string) error
+	DelAltName(netlink.Link, string) error
 	SetARP(netlink.Link, bool) error
 	SetDown(netlink.Link) error
 	SetMAC(netlink.Link, net.HardwareAddr) error

@@ -130,6 +130,23 @@ func TestAKillLeavesNoDeviceThatLooksForeign(t *testing.T) {
 	}
 }
 
+func TestAKernelWithoutAlternativeNamesConverges(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		m := &model{t: t, self: testPeer(1), config: Config{}.withDefaults()}
+		m.kernel = newFakeKernel(1, m.self.Underlay)
+		m.kernel.old = true
+
+		m.start()
+		defer m.stop()
+		time.Sleep(time.Minute)
+		m.check()
+
+		seen, err := deviceStore(m.backend.kernel).Observe(t.Context())
+		require.NoError(t, err)
+		require.Equal(t, m.backend.want.devices, seen)
+	})
+}
+
 func (m *model) writes() (n int) {
 	m.kernel.locked(func() { n = m.kernel.writes })
 	return n

@@ -18,7 +18,7 @@ func (k *kernel) ours(l netlink.Link) (*netlink.Vxlan, bool) {
 		return nil, false
 	}
 	if v.Alias != "" {
-		return v, v.Alias == k.config.alias()
+		return v, v.Alias == k.config.alias() || k.hasOurAltName(v)
 	}
 
 	self := k.pods.Self()

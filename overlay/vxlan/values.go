@@ -22,6 +22,7 @@ type device struct {
 	Down      bool
 	NoARP     bool   // does not resolve addresses, not even with permanent neighbors
 	Unmarked  bool   // lacks the backend's alias
+	Unowned   bool   // its alternative names don't show the backend as its only owner
 	LinkLocal bool   // creates an IPv6 link-local address for itself
 	Offloads  bool   // checksum offload is on, despite SkipChecksumOffload
 	Bare      bool   // a listener that lacks its address
@@ -58,6 +59,7 @@ func (d device) String() string {
 	s = hostnet.With(s, d.Down, "down")
 	s = hostnet.With(s, d.NoARP, "noarp")
 	s = hostnet.With(s, d.Unmarked, "unmarked")
+	s = hostnet.With(s, d.Unowned, "without altname")
 	s = hostnet.With(s, d.LinkLocal, "link-local")
 	s = hostnet.With(s, d.Offloads, "checksum offload")
 	s = hostnet.With(s, d.Bare, "without address")
