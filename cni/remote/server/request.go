@@ -11,10 +11,12 @@ import (
 	"runtime/debug"
 	"slices"
 	"strconv"
+	"sync"
 	"time"
 
 	"github.com/cnikit/cnikit/cni"
 	"github.com/cnikit/cnikit/cni/remote/internal/wire"
+	"github.com/cnikit/cnikit/internal/wait"
 )
 
 // refusal is an error with its own HTTP status, instead of the status for a handler's error.
@@ -32,7 +34,40 @@ func retryLater(err error) error {
 
 // ServeHTTP implements [http.Handler].
 func (a *agent) ServeHTTP(w http.ResponseWriter, req *http.Request) {
-	body, err := a.answer(w, req)
+	var once sync.Once
+	respond := func(body []byte, err error) { once.Do(func() { a.respond(w, req, body, err) }) }
+
+	ctx, stop := reportOverdueAdd(req, func(err error) { respond(nil, err) })
+	defer stop()
+	respond(a.answer(w, req.WithContext(ctx)))
+}
+
+// pluginTimeout returns the time that the plugin has given to the handler, if any.
+func pluginTimeout(req *http.Request) (time.Duration, bool) {
+	ms, err := strconv.ParseInt(req.Header.Get(wire.TimeoutHeader), 10, 32)
+	return time.Duration(ms) * time.Millisecond, err == nil
+}
+
+// reportOverdueAdd calls fail just before the plugin gives up on an ADD, if the handler is stuck in a step with a name.
+// The handler keeps the attachment's lock.
+func reportOverdueAdd(req *http.Request, fail func(error)) (_ context.Context, stop func() bool) {
+	limit, ok := pluginTimeout(req)
+	if !ok || cni.Command(req.URL.Query().Get("CNI_COMMAND")) != cni.CommandAdd {
+		return req.Context(), func() bool { return false }
+	}
+
+	var step wait.Step
+	margin := min(limit/20, time.Second/2)         // half of what the plugin waits beyond the limit
+	timer := time.AfterFunc(limit+margin, func() { //nolint:forbidigo // it ends with the request
+		if name := step.Name(); name != "" {
+			fail(cni.Errorf(cni.CodeTryAgain, "%s in the node agent has not returned in time; read the agent's log", name))
+		}
+	})
+	return wait.WithStep(req.Context(), &step), timer.Stop
+}
+
+// respond sends the answer at once, even if the handler still runs.
+func (a *agent) respond(w http.ResponseWriter, req *http.Request, body []byte, err error) {
 	status := wire.StatusOK
 	if err != nil {
 		refused := refusal{status: wire.StatusFailed}
@@ -50,6 +85,7 @@ func (a *agent) ServeHTTP(w http.ResponseWriter, req *http.Request) {
 	w.Header().Set("Content-Length", strconv.Itoa(len(body)))
 	w.WriteHeader(status)
 	_, _ = w.Write(body) // a runtime that misses the answer sends a DEL
+	_ = http.NewResponseController(w).Flush()
 }
 
 // answer checks the peer's credentials, decodes its request and runs the handler. The shorter of the server's and the
@@ -77,8 +113,8 @@ func (a *agent) answer(w http.ResponseWriter, req *http.Request) (out []byte, er
 	}
 
 	limit := a.Timeout
-	if ms, err := strconv.ParseInt(req.Header.Get(wire.TimeoutHeader), 10, 32); err == nil {
-		limit = min(limit, time.Duration(ms)*time.Millisecond)
+	if given, ok := pluginTimeout(req); ok {
+		limit = min(limit, given)
 	}
 	ctx, cancel := context.WithTimeout(req.Context(), limit)
 	defer cancel()
