@@ -174,6 +174,7 @@ const (
 	RolloutBlocked    = "rollout-blocked"    // a feature waits for its source or its eBPF programs, so [a rollout stops](#a-rollout-stops); also the deprecated `Hooks.Blockers`
 	DeletesHeld       = "deletes-held"       // an unusually large deletion is held back
 	RoundStuck        = "round-stuck"        // a reconciliation round has run for five minutes
+	HookStuck         = "hook-stuck"         // a hook of a feature has run for 30 seconds; if it keeps all pods from starting, the node is not ready after a minute
 	DirectoryReplaced = "directory-replaced" // a mounted directory was deleted or moved on the host, so the agent must restart
 	PartFailed        = "part-failed"        // a part of the agent has failed, and is retried
 	HTTPPortBusy      = "http-port-busy"     // another program is using the port of `-http`

@@ -44,6 +44,10 @@ type Feature struct {
 }
 
 // Hooks are the contributions of a started [Feature]. Any field may be nil.
+//
+// The agent names a hook that has run for 30 seconds in its log and status, with the code hook-stuck. If new pods have
+// waited for it for a minute and none has got past it, the node is not ready until it returns. A stopping agent waits
+// ten seconds for its hooks.
 type Hooks struct {
 	Targets []reconcile.Target      // join the engine; phases below 8 precede the plugins and the conflist
 	Files   map[string]func()       // are called after a change of the file at their absolute path
@@ -227,18 +231,21 @@ type startedFeature struct {
 	statusFindings func(ready bool) reconcile.Findings // of the deprecated hooks that run for each status
 }
 
-func (a *agent) startFeatures(features []Feature) error {
+func (a *agent) startFeatures(ctx context.Context, features []Feature) error {
 	for i, f := range features {
 		if f.Start == nil {
 			continue
 		}
 
 		node := &Node{agent: a, feature: i, name: cmp.Or(f.Name, fmt.Sprint("feature ", i+1))}
+		starting := a.calls.Begin(ctx, status.Hook{Feature: node.name, Name: "Start", Role: status.ForAgent})
 		h, err := f.Start(node)
+		starting.End(err == nil)
 		if err != nil {
 			return err
 		}
-		a.hooks = append(a.hooks, adaptHooks(h, node))
+
+		a.hooks = append(a.hooks, adaptHooks(node.watchHooks(context.WithoutCancel(ctx), h), node))
 	}
 	return nil
 }

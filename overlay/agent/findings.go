@@ -52,6 +52,7 @@ func (a *agent) findings(ctx context.Context) reconcile.Findings {
 		a.hostBlockers(facts, links), // after files.Findings, whose results it reuses
 		a.featureFindings(),
 		a.skippedHooks(),
+		a.stuckHooks(),
 		a.faults.All(),
 	)
 }

@@ -57,11 +57,13 @@ type agent struct {
 
 	faults    status.Faults
 	changes   status.Changes
+	calls     status.Calls
 	desired   atomic.Pointer[[]byte] // the conflist
 	wasReady  atomic.Bool            // a readiness probe has passed
 	portBusy  atomic.Bool            // another program listens on the -http port
 	migrating atomic.Bool            // -flannel is set, and parts of flannel are still on the node
 	admitted  atomic.Bool            // -flannel is set, and the local node matches flannel's settings
+	restoring atomic.Bool            // the pod hooks are running for the recorded pods
 	refreshes chan struct{}
 	restored  chan struct{} // closed when podAdded has run for the recorded pods
 
@@ -92,6 +94,7 @@ func newAgent(ctx context.Context, o *options, dry bool) (*agent, error) {
 	}
 
 	a := &agent{opts: o, log: o.Log, dry: dry, refreshes: make(chan struct{}, 1), restored: make(chan struct{})}
+	a.calls.Log, a.calls.Changed = a.log, a.refreshSoon
 	if err := a.addTargets(ctx); err != nil {
 		return nil, err
 	}
@@ -108,7 +111,7 @@ func newAgent(ctx context.Context, o *options, dry bool) (*agent, error) {
 		{Name: directFeature, Start: a.startDirectGuard},
 		{Name: "grace", Start: func(n *Node) (Hooks, error) { return a.graceHooks(n, endGrace), nil }},
 	}
-	if err := a.startFeatures(slices.Concat(a.ownFeatures(ctx), o.Features, paths)); err != nil {
+	if err := a.startFeatures(ctx, slices.Concat(a.ownFeatures(ctx), o.Features, paths)); err != nil {
 		return nil, err
 	}
 
@@ -271,26 +274,42 @@ func (a *agent) run(ctx context.Context) error {
 		}
 		return err
 	}
-	defer unlock()
-	defer a.closeReporter()
 
+	running, fail := context.WithCancelCause(ctx)
+	defer fail(nil)
+	a.fail = fail
+
+	done := make(chan struct{})
+	go func() { // a hook that hangs keeps the lock, so that it cannot disturb the next agent
+		defer close(done)
+		defer unlock()
+		defer a.closeReporter()
+		fail(a.runParts(ctx, running))
+	}()
+
+	<-running.Done()
+	stuck := a.awaitStop(done)
+	if err := context.Cause(running); !errors.Is(err, context.Cause(ctx)) {
+		return err
+	}
+	return stuck
+}
+
+// runParts works until running ends. It passes the error of a part to a.fail.
+func (a *agent) runParts(ctx, running context.Context) error {
 	if err := a.prepare(ctx); err != nil {
 		return err
 	}
 
 	paths := slices.AppendSeq(a.opts.gc.ResultDirs(), maps.Keys(a.watchedFiles()))
 	a.mounts = host.BindMounts(append(paths, a.opts.DataDir, a.opts.files.RunDir))
-
-	running, fail := context.WithCancelCause(ctx)
-	defer fail(nil)
-	a.fail = fail
 	a.refresh(ctx)
 
 	var parts sync.WaitGroup
 	for name, run := range a.parts() {
 		parts.Go(func() {
 			if err := run(running); err != nil {
-				fail(fmt.Errorf("%s: %w", name, err))
+				a.fail(fmt.Errorf("%s: %w", name, err))
 			}
 		})
 	}
@@ -302,9 +321,6 @@ func (a *agent) run(ctx context.Context) error {
 	}
 
 	parts.Wait()
-	if err := context.Cause(running); !errors.Is(err, context.Cause(ctx)) {
-		return err
-	}
 	return nil
 }
 

@@ -99,6 +99,11 @@ func (a *agent) serveOverview(w http.ResponseWriter, _ *http.Request) {
 	if err := a.health(); err != nil {
 		v.Set(status.NotReady, text.Findings(codes.RoundStuck, "", err))
 	}
+	for _, slow := range a.calls.Slow() { // the hook may hold up the report
+		if warnings := v.Of(reconcile.Warning); !slices.Contains(warnings, slow) {
+			v.Set(reconcile.Warning, append(warnings, slow))
+		}
+	}
 	if a.portBusy.Load() {
 		v.Set(reconcile.Warning, slices.Insert(v.Of(reconcile.Warning), 0, a.opts.busyPort()))
 	}
@@ -127,6 +132,9 @@ func (a *agent) servePlugins(ctx context.Context) error {
 		},
 		Start: func(ctx context.Context) error {
 			defer restored()
+			a.restoring.Store(true)
+			defer a.restoring.Store(false)
+
 			if err := notices.Restore(ctx, lostLink); err != nil {
 				a.log.Warn("cannot restore the records of some pods", "error", err)
 			}

@@ -124,7 +124,8 @@ func (a *agent) statusFacts() status.Facts {
 	t := a.summary()
 	return status.Facts{
 		Node: a.opts.Node, Topology: t, Engine: a.network.Engine.Status(), MTU: a.mtu,
-		SourceErrors: a.sourceErrors, NotReady: a.notReady, RenderErrors: a.files.RenderErrors,
+		SourceErrors: a.sourceErrors, RenderErrors: a.files.RenderErrors,
+		NotReady:    slices.Concat(a.notReady, a.stuckForAllPods()),
 		PodCIDRsFor: a.files.PodCIDRsFor, Subnets: a.files.Subnets,
 		OldConflist: t.Self != nil && !slices.Equal(a.files.MadeFor, t.Self.PodCIDRs),
 		Needed:      targetNames(a.files.Needed()),
@@ -266,6 +267,9 @@ func (a *agent) health() error {
 		a.logReplaced.Do(func() { a.log.Error("the liveness probe fails", "reason", err, "code", codes.DirectoryReplaced) })
 		return err
 	}
+	if err := a.calls.Health(); err != nil {
+		return err
+	}
 	return status.Health(a.network.Engine.Status())
 }
 
@@ -304,7 +308,7 @@ func (a *agent) strictReadiness() error {
 	if blockers := a.lastReport().Blockers; len(blockers) > 0 {
 		return errors.New(strings.Join(blockers, "; "))
 	}
-	return nil
+	return a.checkRestored()
 }
 
 func (a *agent) lastReport() status.Report {

@@ -236,7 +236,7 @@ type Facts struct {
 	MTU      int // of pods
 
 	SourceErrors []error
-	NotReady     reconcile.Findings // why no conflist could attach pods
+	NotReady     reconcile.Findings // why no pod could be attached, even with a conflist
 	RenderErrors reconcile.Findings // why the agent cannot make a new conflist, while the present one still works
 
 	PodCIDRsFor string         // see [Report]
