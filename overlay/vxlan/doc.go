@@ -88,7 +88,8 @@
 //
 // By default the VNI is a part of the device's name and alias. The backend then recognizes the earlier device by its
 // tunnel address and its route protocol, so change neither together with the VNI. The device records that protocol in
-// an alternative name (Linux 5.5). An older release's device shows it only in its routes, and stays if it has none.
+// an alternative name (Linux 5.5). An older release's device is known by its routes or neighbors, so it stays if it
+// has never had a peer in its tunnel.
 //
 // # Ownership
 //

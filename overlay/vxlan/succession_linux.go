@@ -5,6 +5,7 @@ import (
 	"slices"
 
 	"github.com/vishvananda/netlink"
+	"golang.org/x/sys/unix"
 
 	"github.com/cnikit/cnikit/internal/kernel/nl"
 	"github.com/cnikit/cnikit/overlay/internal/hostnet"
@@ -122,8 +123,8 @@ func (k *kernel) devicesOfOtherVNIs(conn netConn) (map[string][]*netlink.Vxlan, 
 	return devices, nil
 }
 
-// isPredecessor reports whether a backend's devices have one of this node's tunnel addresses, and our route protocol
-// and no other.
+// isPredecessor reports whether a backend's devices have one of this node's tunnel addresses, and show our route
+// protocol and no other.
 func (k *kernel) isPredecessor(conn netConn, devices []*netlink.Vxlan) (bool, error) {
 	own := hostnet.WantedAddresses(k.pods.Self())
 	hasOurAddress := false
@@ -142,7 +143,28 @@ func (k *kernel) isPredecessor(conn netConn, devices []*netlink.Vxlan) (bool, er
 	}
 
 	protocols, err := routeProtocols(conn, devices)
-	return err == nil && len(protocols) == 1 && protocols[k.config.RouteProtocol], err
+	switch {
+	case err != nil:
+		return false, err
+	case len(protocols) == 0:
+		return k.leadsToOurPeers(conn, devices)
+	}
+	return len(protocols) == 1 && protocols[k.config.RouteProtocol], nil
+}
+
+// leadsToOurPeers reports whether one of the devices has a neighbor for a Pod CIDR that we route. That is how an older
+// release left a device when it moved the routes. A second backend cannot work that way, as it needs the same routes.
+func (k *kernel) leadsToOurPeers(conn netConn, devices []*netlink.Vxlan) (found bool, _ error) {
+	for _, v := range devices {
+		err := conn.EachNeighbor(unix.AF_UNSPEC, v.Index, func(n *nl.Neighbor) {
+			isTunnelAddress := k.pods.Remote(hostnet.HostPrefix(n.IP)).Addr() == n.IP
+			found = found || (n.State == unix.NUD_PERMANENT && isTunnelAddress)
+		})
+		if err != nil {
+			return false, err
+		}
+	}
+	return found, nil
 }
 
 // routeProtocols returns the protocols that some devices record, and those of a backend's routes through them. An older

@@ -86,6 +86,23 @@ func TestTheDeviceOfAnEarlierVNIServesUntilNoNodeAdvertisesIt(t *testing.T) {
 	}
 }
 
+func TestTheDeviceThatAnOlderReleaseHasLeftIsRemoved(t *testing.T) {
+	f := newFabric(t, 2)
+	f.start(vxlan.Config{})
+	n := f.nodes[0]
+	n.asOfOlderRelease()
+
+	// With a name, the backend behaves as that release did.
+	n.restart(vxlan.Config{VNI: 6000, Network: "pods"}, topology(n, f.nodes...))
+	n.stop()
+	n.IP(`link set cnikit.6000 alias "cnikit vxlan cnikit.6000"`)
+	n.Run("ip -6 route flush dev cnikit.5000 proto 155")
+	require.Equal(t, "5000 6000", n.vnis())
+
+	n.restart(vxlan.Config{VNI: 6000}, topology(n, f.nodes...))
+	assert.Equal(t, "6000", n.vnis())
+}
+
 func TestCleanupRemovesTheDevicesOfEarlierVNIs(t *testing.T) {
 	f := newFabric(t, 1, advertising)
 	f.start(vxlan.Config{})
