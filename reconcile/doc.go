@@ -10,6 +10,8 @@
 //	engine, err := reconcile.New(reconcile.Options{Targets: []reconcile.Target{device, routes}})
 //	…
 //	go engine.Run(ctx)
+//	device.Replace(wantedDevices)
+//	routes.Replace(wantedRoutes)
 //	routes.Set(prefix, route)
 //
 // The engine is level-triggered. It uses only the desired and the observed state, never the history of events,
