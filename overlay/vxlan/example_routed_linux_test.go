@@ -154,11 +154,17 @@ type exitKey struct {
 	IPv6  bool
 }
 
-// exitRoutes is the store of the default routes in the tables 700 to 799. A value is the gateway.
+// exitRoutes is the store of the default routes into the tunnel in the tables 700 to 799. A value is the gateway.
 type exitRoutes struct{}
 
 func (exitRoutes) Observe(context.Context) (map[exitKey]netip.Addr, error) {
-	routes, err := netlink.RouteListFiltered(netlink.FAMILY_ALL, &netlink.Route{}, netlink.RT_FILTER_TABLE) // all tables
+	device, err := netlink.LinkByName(exitDevice)
+	if err != nil {
+		return nil, err
+	}
+
+	inAnyTable := &netlink.Route{LinkIndex: device.Attrs().Index}
+	routes, err := netlink.RouteListFiltered(netlink.FAMILY_ALL, inAnyTable, netlink.RT_FILTER_TABLE|netlink.RT_FILTER_OIF)
 	if err != nil {
 		return nil, err
 	}

@@ -301,7 +301,9 @@ func TestPortToRouted(t *testing.T) {
 	})
 
 	n := f.nodes[1]
+	n.IP("route add default via 192.0.2.254 table 750")
 	releases[1].reconcile(p.records(f.nodes[:2]))
+	assert.Contains(t, n.IP("route show table 750"), "default via 192.0.2.254", "another program's route")
 	assert.NotRegexp(t, `table 702|10.244.3|172\.31\.0\.3|fd00:77::3|00:00:03`, p.tunnelState(n), "node3 has left")
 
 	// After a reboot, the new release's own device has what the old one had.
