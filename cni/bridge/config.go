@@ -124,6 +124,8 @@ type Config struct {
 	// datagram socket in "confirmSocket", the agent must also have bound that, because the file may be left from before a
 	// reset of the node.
 	//
+	// With "tryAdd": true in the file, ADD goes ahead although the node is not ready.
+	//
 	// ADD and STATUS also fail if the configuration is outdated. That is so if the file names this network in
 	// "noBridgeFor", because the node's pods then use ptp, or in "podCIDRsFor" while the configuration has a subnet
 	// outside its "podCIDRs" and "subnets". Without "subnets", a configuration that has all "podCIDRs" passes too.

@@ -147,6 +147,19 @@ func TestAddNeedsReady(t *testing.T) {
 	require.NoError(t, err)
 }
 
+func TestTheAgentMayAskForAnAddWhileItIsNotReady(t *testing.T) {
+	t.Parallel()
+	e, pod, file := newExecutable(t), newSpace(t, "c1"), reportFile(t)
+	c := e.config("readyFile", file, "addNeedsReady", true)
+	writes(`{"ready":false,"reason":"a hook hangs","tryAdd":true}`)(t, file)
+
+	_, err := e.run(t, cni.Invocation{Command: cni.CommandStatus}, c)
+	requireCode(t, err, cni.CodeNotAvailable, "a hook hangs")
+
+	_, err = e.run(t, invocation(cni.CommandAdd, pod, "eth0"), c)
+	require.NoError(t, err)
+}
+
 func TestTheFirstPodWaitsForAStartingAgent(t *testing.T) {
 	t.Parallel()
 	const ready = `{"ready":true,"podCIDRs":["10.1.0.0/24","fd00:1::/64"]}`

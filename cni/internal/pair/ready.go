@@ -32,6 +32,7 @@ const (
 type report struct {
 	Ready  *bool  `json:"ready"`
 	Reason string `json:"reason"`
+	TryAdd bool   `json:"tryAdd"` // an ADD may show that the node works after all
 
 	ConfirmSocket string          `json:"confirmSocket"`
 	PodCIDRs      json.RawMessage `json:"podCIDRs"`
@@ -73,6 +74,9 @@ func (c Config) ValidateReady() error {
 // With AddNeedsReady, it also refuses the outdated configurations that ADD refuses.
 func (a *Attachment) CheckReady(ctx context.Context) error {
 	r, err := a.readyReport()
+	if err == nil && r.TryAdd {
+		err = r.check(a.ReadyFile)
+	}
 	if err != nil || !a.AddNeedsReady {
 		return err
 	}
@@ -96,7 +100,7 @@ func (a *Attachment) readyReport() (r report, _ error) {
 	return r, nil
 }
 
-// load reads the node agent's ready file. Unless it says that the node is ready, load returns an error for STATUS.
+// load reads the node agent's ready file. It returns an error unless an ADD may go ahead.
 func (r *report) load(file string) error {
 	data, err := readReport(file)
 	if errors.Is(err, os.ErrNotExist) {
@@ -111,6 +115,14 @@ func (r *report) load(file string) error {
 		return malformedReportError(file, err.Error())
 	}
 
+	if r.TryAdd {
+		return nil
+	}
+	return r.check(file)
+}
+
+// check returns an error unless the report says that the node is ready.
+func (r *report) check(file string) error {
 	switch {
 	case r.Ready == nil:
 		return malformedReportError(file, `it has no "ready"`)
