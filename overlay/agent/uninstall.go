@@ -190,7 +190,12 @@ func (r removal) removeState(ctx context.Context) error {
 		}
 	}
 
-	err = errors.Join(err, r.removeRemoteDir(), r.files.RemoveLoopback(ctx), r.files.Remove(ctx))
+	remoteErr := r.removeDroppedPolicies()
+	if remoteErr == nil { // otherwise the next attempt needs the feature's files
+		remoteErr = r.removeRemoteDir()
+	}
+
+	err = errors.Join(err, remoteErr, r.files.RemoveLoopback(ctx), r.files.Remove(ctx))
 	if r.cache.Path != "" {
 		err = errors.Join(err, overlay.RemoveCache(r.cache.Path))
 	}

@@ -63,7 +63,7 @@ type localPodsFile struct {
 }
 
 func localPodsPath(c agent.Config) string {
-	return filepath.Join(conflist.RemoteDir(c.DataDir, c.Network), "policy-pods.json")
+	return conflist.PolicyPods(c.DataDir, c.Network)
 }
 
 // stagedSuffix ends the name of that file while it is written. The name is fixed, so that crashes cannot pile up files.

@@ -62,7 +62,7 @@ type Options struct {
 // Feature returns the feature that enforces the cluster's policies. It must come after the cluster's own feature.
 //
 // To drop policies from a program, first ship a release with [Options].Disabled. If you only remove the feature, the
-// last rules stay in force.
+// last rules stay in force until uninstall.
 func Feature(cluster *kube.Cluster, o Options) agent.Feature {
 	s := &settings{Options: o, cluster: cluster, on: !o.Disabled, ownNode: !o.SkipOwnNode, clusterPolicies: !o.SkipCluster}
 	s.Routers = slices.Clone(s.Routers) // the flag appends

@@ -242,6 +242,11 @@ func PinsLink(dataDir, network string) string {
 	return filepath.Join(RemoteDir(dataDir, network), "bpf")
 }
 
+// PolicyPods returns the path of the file in which the feature policies stores the node's pods.
+func PolicyPods(dataDir, network string) string {
+	return filepath.Join(RemoteDir(dataDir, network), "policy-pods.json")
+}
+
 // ValidateName returns an error unless runtimes can read the conflist.
 func (s Settings) ValidateName() error {
 	switch {
