@@ -212,7 +212,7 @@ func (a *agent) readyForPods(context.Context) error {
 	switch r, ok := a.reporter.Last(); {
 	case !ok:
 		return errors.New("it has just started")
-	case r.Ready:
+	case r.Ready, r.TryAdd && a.opts.StatusFile != "": // the file still fails STATUS
 		return nil
 	case host.DeviceGone(a.description.Device) != "":
 		return cni.Errorf(cni.CodeLimitedConnectivity, "%s", r.Reason)

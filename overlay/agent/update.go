@@ -124,8 +124,8 @@ func (a *agent) statusFacts() status.Facts {
 	t := a.summary()
 	return status.Facts{
 		Node: a.opts.Node, Topology: t, Engine: a.network.Engine.Status(), MTU: a.mtu,
-		SourceErrors: a.sourceErrors, RenderErrors: a.files.RenderErrors,
-		NotReady:    slices.Concat(a.notReady, a.stuckForAllPods()),
+		SourceErrors: a.sourceErrors, NotReady: a.notReady, RenderErrors: a.files.RenderErrors,
+		Stuck: a.stuckForAllPods(), StuckForOne: a.calls.StalledForOnePod(),
 		PodCIDRsFor: a.files.PodCIDRsFor, Subnets: a.files.Subnets,
 		OldConflist: t.Self != nil && !slices.Equal(a.files.MadeFor, t.Self.PodCIDRs),
 		Needed:      targetNames(a.files.Needed()),

@@ -178,6 +178,20 @@ func (c *Calls) StopsPods(roles ...Role) reconcile.Findings {
 	return hookFindings(stalled, "pods cannot start, because %v does not return")
 }
 
+// StalledForOnePod reports whether a single ADD has stalled, so that the hook may still work for other pods.
+func (c *Calls) StalledForOnePod() bool {
+	c.mu.Lock()
+	defer c.mu.Unlock()
+
+	pods := 0
+	for call := range c.running {
+		if call.hook.Role == ForNewPod && call.stalledFor(0) {
+			pods++
+		}
+	}
+	return pods == 1
+}
+
 // Health fails if a restart would help. It would not for a call that the next agent repeats at its start.
 func (c *Calls) Health() error {
 	stalled := c.hooks(func(call *Call) bool {

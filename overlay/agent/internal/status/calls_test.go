@@ -12,6 +12,8 @@ import (
 	"github.com/stretchr/testify/require"
 
 	"github.com/cnikit/cnikit/internal/codes"
+	"github.com/cnikit/cnikit/overlay"
+	"github.com/cnikit/cnikit/reconcile"
 )
 
 // watched is a set of calls in a synctest bubble.
@@ -119,6 +121,7 @@ func TestAHookThatHangsForOnePodStopsNoOther(t *testing.T) {
 		w.begin(ForNewPod, pluginLimit)
 		other := w.begin(ForNewPod, time.Hour)
 		require.Equal(t, "slow stops", w.after(time.Minute))
+		require.True(t, w.StalledForOnePod())
 
 		other.End(true)
 		require.Equal(t, "slow", w.after(time.Hour))
@@ -130,5 +133,31 @@ func TestAHookHasAsLongAsItsPluginWaits(t *testing.T) {
 		w.begin(ForNewPod, 2*time.Minute)
 		require.Equal(t, "slow", w.after(2*time.Minute))
 		require.Equal(t, "slow stops", w.after(time.Second))
+	})
+}
+
+func TestASecondPodRemovesTheDoubt(t *testing.T) {
+	inBubble(t, func(w *watched) {
+		report := func(other ...reconcile.Finding) Report {
+			r := &Reporter{Log: w.Log, Share: func(_, _ *Report) {}}
+			r.Update(Facts{
+				Topology: overlay.Topology{Self: &overlay.Peer{}}, NotReady: other,
+				Stuck: w.StopsPods(ForNewPod), StuckForOne: w.StalledForOnePod(),
+			})
+			last, _ := r.Last()
+			return last
+		}
+
+		w.begin(ForNewPod, pluginLimit)
+		w.after(time.Minute)
+		require.False(t, report().Ready)
+		require.Contains(t, report().Reason, "doorman")
+		require.True(t, report().TryAdd)
+		require.False(t, report(reconcile.Finding{Message: "no tunnel"}).TryAdd)
+
+		w.begin(ForNewPod, pluginLimit)
+		w.after(time.Minute)
+		require.False(t, report().Ready)
+		require.False(t, report().TryAdd)
 	})
 }

@@ -12,7 +12,8 @@ import (
 // refuses the bridge confirm a report that allows it, which stays in the file for a moment after the socket is bound.
 func (r *Reporter) confirm(current *Report) {
 	current.ConfirmSocket = ""
-	if r.File == nil || !current.Ready {
+	admitsPods := current.Ready || current.TryAdd
+	if r.File == nil || !admitsPods {
 		return
 	}
 

@@ -119,7 +119,8 @@ func (r *Reporter) report(f Facts, reasons reconcile.Findings) Report {
 		current.PodCIDRs, current.PodCIDRsFor = self.PodCIDRs, f.PodCIDRsFor
 		current.Subnets = f.Subnets
 	}
-	current.Set(NotReady, reasons)
+	current.Set(NotReady, slices.Concat(reasons, f.Stuck))
+	current.TryAdd = len(reasons) == 0 && len(f.Stuck) > 0 && f.StuckForOne
 	current.addSource(f)
 
 	warnings := Select(r.found, reconcile.Warning)
@@ -236,8 +237,11 @@ type Facts struct {
 	MTU      int // of pods
 
 	SourceErrors []error
-	NotReady     reconcile.Findings // why no pod could be attached, even with a conflist
+	NotReady     reconcile.Findings // why no conflist could attach pods
 	RenderErrors reconcile.Findings // why the agent cannot make a new conflist, while the present one still works
+
+	Stuck       reconcile.Findings // the hooks that keep all pods from starting
+	StuckForOne bool               // so far, only one pod shows that
 
 	PodCIDRsFor string         // see [Report]
 	Subnets     []netip.Prefix // see [Report]

@@ -25,7 +25,7 @@ const version = 1
 
 // Report is the content of the status file. Ready means that pods can be attached; problems and
 // failing keys may concern only other nodes. Plugins read "ready", "reason", "podCIDRs", "confirmSocket",
-// "podCIDRsFor", "subnets" and "noBridgeFor", see package cni/bridge.
+// "podCIDRsFor", "subnets", "noBridgeFor" and "tryAdd", see package cni/bridge.
 type Report struct {
 	Version  int               `json:"version"` // of the format; absent: 1
 	Node     string            `json:"node"`
@@ -58,6 +58,10 @@ type Report struct {
 	NoBridgeFor   string `json:"noBridgeFor,omitempty"`   // the network whose pods the bridge plugin must refuse
 
 	Subnets []netip.Prefix `json:"subnets,omitempty"` // of the conflist of PodCIDRsFor, whose template may add ranges
+
+	// TryAdd lets an ADD through although the node is not ready, because only another pod can show whether a hook hangs
+	// for all of them.
+	TryAdd bool `json:"tryAdd,omitempty"`
 
 	Inherited bool `json:"-"` // from an earlier agent
 }
