@@ -157,10 +157,10 @@ func (a *agent) checkRestored() error {
 		return nil
 	}
 
-	reason := "this agent is still replaying the running pods"
+	const reason = "this agent is still replaying the running pods"
 	for _, h := range a.calls.Running() {
 		if h.Role == status.ForRestore {
-			reason += ", in " + h.String()
+			return fmt.Errorf("%s, in %v", reason, h)
 		}
 	}
 	return errors.New(reason)

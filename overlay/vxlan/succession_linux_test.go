@@ -126,13 +126,13 @@ func TestTheDeviceOfAnotherBackendStays(t *testing.T) {
 		older         bool
 		podCIDR       string // of the second backend; empty: the same
 	}{
-		"another protocol":                  {nodes: 2, second: otherProtocol},
-		"another protocol, alone":           {nodes: 1, second: otherProtocol},
-		"another protocol, older":           {nodes: 2, second: otherProtocol, older: true},
-		"an unknown protocol":               {nodes: 1, second: vxlan.Config{VNI: 6000}, older: true},
-		"other tunnel addresses":            {nodes: 1, second: vxlan.Config{VNI: 6000}, podCIDR: "10.9.0.0/24"},
-		"a network with a name":             {nodes: 1, first: vxlan.Config{Network: "pods"}, second: vxlan.Config{VNI: 6000}},
-		"beside a network that has its own": {nodes: 1, second: vxlan.Config{VNI: 6000, Network: "pods"}},
+		"another protocol":        {nodes: 2, second: otherProtocol},
+		"another protocol, alone": {nodes: 1, second: otherProtocol},
+		"another protocol, older": {nodes: 2, second: otherProtocol, older: true},
+		"an unknown protocol":     {nodes: 1, second: vxlan.Config{VNI: 6000}, older: true},
+		"other tunnel addresses":  {nodes: 1, second: vxlan.Config{VNI: 6000}, podCIDR: "10.9.0.0/24"},
+		"a network with a name":   {nodes: 1, first: vxlan.Config{Network: "pods"}, second: vxlan.Config{VNI: 6000}},
+		"the second has a name":   {nodes: 1, second: vxlan.Config{VNI: 6000, Network: "pods"}},
 	} {
 		t.Run(name, func(t *testing.T) {
 			t.Parallel()
