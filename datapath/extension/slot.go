@@ -8,6 +8,8 @@ import (
 	"slices"
 
 	"github.com/cilium/ebpf"
+	"github.com/cilium/ebpf/asm"
+	"github.com/cilium/ebpf/btf"
 	"google.golang.org/protobuf/types/known/anypb"
 
 	"github.com/cnikit/cnikit/datapath/extension/internal/wire"
@@ -147,6 +149,7 @@ func (s *Slot) load(spec *ebpf.ProgramSpec, maps map[string]*ebpf.Map) error {
 
 	spec.Type, spec.AttachType = ebpf.Extension, ebpf.AttachNone
 	spec.AttachTarget, spec.AttachTo = s.Target, s.Function
+	defineContext(spec.Instructions)
 	for i := range spec.Instructions {
 		if ins := &spec.Instructions[i]; ins.IsLoadFromMap() && maps[ins.Reference()] != nil {
 			if err := ins.AssociateMap(maps[ins.Reference()]); err != nil {
@@ -161,6 +164,31 @@ func (s *Slot) load(spec *ebpf.ProgramSpec, maps map[string]*ebpf.Map) error {
 	}
 	defer func() { _ = program.Close() }()
 	return s.Fill(program)
+}
+
+// defineContext turns a context that is only declared, as in "struct __sk_buff;", into an empty struct. The kernel
+// accepts the declaration in other programs, but not in an extension.
+func defineContext(code asm.Instructions) {
+	if len(code) == 0 || btf.FuncMetadata(&code[0]) == nil {
+		return
+	}
+
+	main := *btf.FuncMetadata(&code[0])
+	proto, ok := main.Type.(*btf.FuncProto)
+	if !ok || len(proto.Params) == 0 {
+		return
+	}
+	pointer, ok := btf.As[*btf.Pointer](proto.Params[0].Type)
+	if !ok {
+		return
+	}
+
+	if declared, ok := btf.As[*btf.Fwd](pointer.Target); ok {
+		params := slices.Clone(proto.Params)
+		params[0].Type = &btf.Pointer{Target: &btf.Struct{Name: declared.Name}}
+		main.Type = &btf.FuncProto{Return: proto.Return, Params: params}
+		code[0] = btf.WithFuncMetadata(code[0], &main)
+	}
 }
 
 // newProgram prefers cilium/ebpf, which looks the function up in the target's BTF and needs CAP_SYS_ADMIN for that.
