@@ -5,7 +5,6 @@ import (
 	"errors"
 	"fmt"
 	"io/fs"
-	"net/url"
 	"os"
 	"path/filepath"
 	"strings"
@@ -13,6 +12,7 @@ import (
 
 	"golang.org/x/sys/unix"
 
+	"github.com/cnikit/cnikit/datapath/internal/bpf"
 	"github.com/cnikit/cnikit/datapath/internal/naming"
 )
 
@@ -29,11 +29,6 @@ const (
 	pointsDir    = "points"
 	takenDir     = "taken"
 )
-
-// unescape is the inverse of [naming.File].
-func unescape(file string) (string, error) {
-	return url.QueryUnescape(strings.ReplaceAll(file, ":", "."))
-}
 
 // pinName is [naming.File] for names of any length.
 func pinName(name string) string {
@@ -81,20 +76,6 @@ func makeRoot(root string) error {
 	return nil
 }
 
-// checkPrivate fails unless the path is a directory that only the caller's user can enter.
-func checkPrivate(path string) error {
-	var dir unix.Stat_t
-	if err := unix.Lstat(path, &dir); err != nil {
-		return &fs.PathError{Op: "lstat", Path: path, Err: err}
-	}
-	if dir.Mode&unix.S_IFMT != unix.S_IFDIR || int(dir.Uid) != os.Geteuid() || dir.Mode&0o077 != 0 {
-		return fmt.Errorf("%w: %s (owner %d, mode %04o) is not a directory of user %d with mode 0700: "+
-			"correct it, or choose another name",
-			fs.ErrPermission, path, dir.Uid, dir.Mode&0o7777, os.Geteuid())
-	}
-	return nil
-}
-
 // openPrivate opens a private directory, and creates it if it is missing.
 func openPrivate(path string) (*os.File, error) {
 	if err := makeDir(path); err != nil {
@@ -102,7 +83,7 @@ func openPrivate(path string) (*os.File, error) {
 	}
 
 	var dir *os.File
-	err := checkPrivate(path)
+	err := bpf.CheckPrivate(path)
 	if err == nil {
 		dir, err = os.Open(path)
 	}

@@ -10,6 +10,8 @@ import (
 	"slices"
 
 	"github.com/cnikit/cnikit/datapath"
+	"github.com/cnikit/cnikit/datapath/internal/bpf"
+	"github.com/cnikit/cnikit/datapath/internal/naming"
 )
 
 // Status reads the state of the attachment from the kernel.
@@ -33,9 +35,9 @@ func List(root string) ([]Status, error) {
 	var all []Status
 	var errs []error
 	for _, file := range files {
-		name, err := unescape(file.Name())
+		name, err := naming.FromFile(file.Name())
 		dir := filepath.Join(root, file.Name())
-		if err != nil || checkPrivate(dir) != nil {
+		if err != nil || bpf.CheckPrivate(dir) != nil {
 			continue
 		}
 

@@ -28,6 +28,7 @@ const (
 	attachmentsDir = "attachments"
 	operationsDir  = "operations"
 	cacheDir       = "cache"
+	mapsDir        = "maps"
 
 	// In the directory of an entry.
 	recordFile = "record"

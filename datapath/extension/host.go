@@ -50,7 +50,7 @@ import (
 // of the same "shape", which is the request without the names of pod and interface, so most pods start without a call.
 // When a new version of a linked object changes its maps, a mapHandover copies their data (linked.go).
 //
-// The extension's side of the protocol is in serve.go, service.go, maps.go and pindir.go.
+// The extension's side of the protocol is in serve.go, service.go, maps.go, pindir.go and mapdir.go.
 
 // Options configure a [Host]. Only Root is required.
 type Options struct {
@@ -270,7 +270,7 @@ func (h *Host) recover(ctx context.Context) error {
 	return nil
 }
 
-// collectGarbage ends finished map handovers, and removes unused cache entries.
+// collectGarbage ends finished map handovers, and removes unused cache entries and map directories.
 func (h *Host) collectGarbage() {
 	select {
 	case <-h.listed:
@@ -285,14 +285,18 @@ func (h *Host) collectGarbage() {
 	h.mu.Lock()
 	clients, seen := h.clients, maps.Clone(h.seen)
 	h.mu.Unlock()
-	err := h.cache.collect(func(owner string) bool {
+
+	registered := func(owner string) bool {
 		if slices.ContainsFunc(clients, func(c *client) bool { return c.Name == owner }) {
 			return true
 		}
 		return !seen[owner] && time.Since(h.started) < time.Minute // it may be restarting together with the host
-	})
-	if err != nil {
+	}
+	if err := h.cache.collect(registered); err != nil {
 		h.opts.Log.Warn("datapath: cannot remove unused cache entries", "error", err)
+	}
+	if err := h.updateMapDirs(clients, registered); err != nil {
+		h.opts.Log.Warn("datapath: cannot update the directories for the maps of extensions", "error", err)
 	}
 }
 

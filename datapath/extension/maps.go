@@ -25,7 +25,7 @@ type ownMaps struct {
 	token    string
 	loaded   bool // this version's programs have been loaded with the maps
 	replaces bool // the previous version has maps that this one does not share
-	stored   bool // Server.PinDir is up to date
+	stored   bool // service.pinDir is up to date
 }
 
 // withOwnMaps calls fn under s.mu with the server's maps for slots, which it opens on first use.
@@ -40,12 +40,12 @@ func (s *service) withOwnMaps(fn func(*ownMaps) error) (err error) {
 	return fn(s.own)
 }
 
-// openOwnMaps sets up the maps for slots, with the data that the previous process left in Server.PinDir.
+// openOwnMaps sets up the maps for slots, with the data that the previous process left in s.pinDir.
 func (s *service) openOwnMaps() (*ownMaps, error) {
 	record, old, err := s.readPins()
 	if err != nil {
 		mapstate.Close(old)
-		return nil, fmt.Errorf("read PinDir: %w", err)
+		return nil, fmt.Errorf("read the pinned maps: %w", err)
 	}
 
 	h, err := s.object.carryMaps(old, s.migrates())
@@ -58,9 +58,6 @@ func (s *service) openOwnMaps() (*ownMaps, error) {
 	if unchanged || len(h.Maps) == 0 {
 		own.token = record.Token
 		own.loaded, own.stored = true, true
-	}
-	if s.server.PinDir == "" && len(h.Maps) > 0 {
-		s.log.Info("the maps start empty, because the host uses slots and PinDir is not set")
 	}
 
 	if own.maps, err = cloneAll(h.Maps); err != nil {

@@ -48,6 +48,8 @@ type release struct {
 	Hooks            []extension.Hook // default: one before the entrypoint
 	Drop             bool
 	Single           bool // the answer is not uniform
+	NoPinDir         bool
+	GRPC             []grpc.ServerOption
 	Migrate          map[string]func(ctx context.Context, from, to *ebpf.Map) error
 }
 
@@ -79,8 +81,12 @@ func (r *rig) run(name string, v release) *process {
 	for i := range v.Hooks {
 		v.Hooks[i].Program = cmp.Or(v.Program, "count")
 	}
+	pinDir := r.options.Root + "-" + name
+	if v.NoPinDir {
+		pinDir = ""
+	}
 	p.stop = r.serveOwn(name, extension.Server{
-		Object: object, Spec: spec, Migrate: v.Migrate, PinDir: r.options.Root + "-" + name,
+		Object: object, Spec: spec, Migrate: v.Migrate, PinDir: pinDir, GRPC: v.GRPC,
 		Prepare: func(context.Context, *extension.Request) (extension.Answer, error) {
 			return extension.Answer{Uniform: !v.Single, Hooks: v.Hooks}, nil
 		},

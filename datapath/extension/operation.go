@@ -200,6 +200,9 @@ func (op *operation) completeRequest(c *ebpf.Collection, slots []datapath.SlotIn
 	}
 	op.message.Collection = &wire.Collection{Programs: programs, Maps: maps}
 	op.message.Pins = filepath.Join(op.dir, pinsDir)
+	if op.message.MapDir, err = op.host.makeMapDir(op.Name, op.session.uid); err != nil {
+		return err
+	}
 
 	for i, s := range slots {
 		f, err := findFunction(types[s.Entrypoint], s.Function)

@@ -17,7 +17,7 @@ import (
 	"github.com/cnikit/cnikit/internal/wait"
 )
 
-// pinRecord describes the pins in Server.PinDir. It is replaced atomically.
+// pinRecord describes the pins in service.pinDir. It is replaced atomically.
 type pinRecord struct {
 	Code, Token string               // see service.code and ownMaps.token
 	Maps        map[string]pinnedMap // by name in the object
@@ -37,12 +37,12 @@ const (
 // process until its next load.
 func (s *service) resume(ctx context.Context) (err error) {
 	defer recoverPanic(&err)
-	if s.server.PinDir == "" {
+	if s.pinDir == "" {
 		return nil
 	}
 
 	var record pinRecord
-	err = readRecord(filepath.Join(s.server.PinDir, pinRecordFile), &record)
+	err = readRecord(filepath.Join(s.pinDir, pinRecordFile), &record)
 	if errors.Is(err, fs.ErrNotExist) {
 		return nil
 	}
@@ -61,14 +61,14 @@ func (s *service) resume(ctx context.Context) (err error) {
 // readPins opens the maps of the previous process.
 func (s *service) readPins() (record pinRecord, old map[string]mapstate.Old, err error) {
 	old = map[string]mapstate.Old{}
-	if s.server.PinDir == "" {
+	if s.pinDir == "" {
 		return record, old, nil
 	}
-	if err := os.MkdirAll(s.server.PinDir, 0o700); err != nil {
+	if err := os.MkdirAll(s.pinDir, 0o700); err != nil {
 		return record, old, err
 	}
 
-	if err := readRecord(filepath.Join(s.server.PinDir, pinRecordFile), &record); err != nil &&
+	if err := readRecord(filepath.Join(s.pinDir, pinRecordFile), &record); err != nil &&
 		!errors.Is(err, fs.ErrNotExist) {
 		return record, old, err
 	}
@@ -77,12 +77,12 @@ func (s *service) readPins() (record pinRecord, old map[string]mapstate.Old, err
 		recorded[pinned.File] = name
 	}
 
-	files, err := os.ReadDir(s.server.PinDir)
+	files, err := os.ReadDir(s.pinDir)
 	for _, file := range files {
 		if !strings.HasPrefix(file.Name(), pinPrefix) {
 			continue
 		}
-		m, err := bpf.OpenMap(filepath.Join(s.server.PinDir, file.Name()))
+		m, err := bpf.OpenMap(filepath.Join(s.pinDir, file.Name()))
 		if err != nil {
 			return record, old, err
 		}
@@ -114,7 +114,7 @@ func (s *service) nameOfPin(file string, m *ebpf.Map) string {
 		if own == file {
 			return name
 		}
-		if _, err := os.Lstat(filepath.Join(s.server.PinDir, own)); err != nil && info != nil &&
+		if _, err := os.Lstat(filepath.Join(s.pinDir, own)); err != nil && info != nil &&
 			info.Name == naming.Kernel(name) {
 			found = name
 		}
@@ -123,7 +123,7 @@ func (s *service) nameOfPin(file string, m *ebpf.Map) string {
 }
 
 func (s *service) storeOwnMaps(own *ownMaps) error {
-	if s.server.PinDir == "" || own.stored {
+	if s.pinDir == "" || own.stored {
 		return nil
 	}
 	return s.writePinDir(own)
@@ -132,7 +132,7 @@ func (s *service) storeOwnMaps(own *ownMaps) error {
 // writePinDir pins the maps, replaces the record, and then removes the other pins. The hooks of an earlier version
 // hold their maps as long as they run.
 func (s *service) writePinDir(own *ownMaps) error {
-	dir := s.server.PinDir
+	dir := s.pinDir
 	record := pinRecord{Code: s.code, Token: own.token, Maps: map[string]pinnedMap{}}
 	used := map[string]bool{}
 
@@ -157,7 +157,7 @@ func (s *service) writePinDir(own *ownMaps) error {
 		}
 	}
 	if err != nil {
-		return fmt.Errorf("write PinDir: %w", err)
+		return fmt.Errorf("pin the maps: %w", err)
 	}
 	own.stored = true
 
@@ -172,7 +172,7 @@ func (s *service) writePinDir(own *ownMaps) error {
 
 // watchPinDir pins the maps again after their pins were removed, or covered by another bpffs.
 func (s *service) watchPinDir(ctx context.Context) {
-	for failed := false; s.server.PinDir != "" && wait.Sleep(ctx, 4*pollInterval); {
+	for failed := false; len(s.object.state) > 0 && wait.Sleep(ctx, 4*pollInterval); {
 		err := s.restorePinDir()
 		if err != nil && !failed {
 			s.log.Warn("the next process will start with new maps", "error", err)
@@ -181,7 +181,7 @@ func (s *service) watchPinDir(ctx context.Context) {
 	}
 }
 
-// restorePinDir writes Server.PinDir again if its record has disappeared.
+// restorePinDir writes s.pinDir again if its record has disappeared.
 func (s *service) restorePinDir() error {
 	s.mu.Lock()
 	defer s.mu.Unlock()
@@ -190,11 +190,22 @@ func (s *service) restorePinDir() error {
 	if own == nil || !own.stored || len(own.maps) == 0 {
 		return nil
 	}
-	if _, err := os.Lstat(filepath.Join(s.server.PinDir, pinRecordFile)); !errors.Is(err, fs.ErrNotExist) {
+	if _, err := os.Lstat(filepath.Join(s.pinDir, pinRecordFile)); !errors.Is(err, fs.ErrNotExist) {
 		return err
 	}
 
-	if err := os.MkdirAll(s.server.PinDir, 0o700); err != nil {
+	var err error
+	switch {
+	case s.hostOwnsPinDir:
+		if _, err = os.Lstat(s.pinDir); errors.Is(err, fs.ErrNotExist) {
+			return nil // the host restores it, unless the extension has been unregistered
+		}
+	case s.needsMapDir():
+		err = makePrivateDir(s.pinDir)
+	default:
+		err = os.MkdirAll(s.pinDir, 0o700)
+	}
+	if err != nil {
 		return err
 	}
 	return s.writePinDir(own)

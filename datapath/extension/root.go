@@ -164,7 +164,7 @@ func removeLocked(ctx context.Context, root string) error {
 		err = errors.Join(err, failed)
 	}
 
-	for _, dir := range []string{attachmentsDir, operationsDir, cacheDir} {
+	for _, dir := range []string{attachmentsDir, operationsDir, cacheDir, mapsDir} {
 		if err == nil {
 			err = os.RemoveAll(filepath.Join(root, dir))
 		}

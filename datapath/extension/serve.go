@@ -64,10 +64,12 @@ type Server struct {
 	// may arrive before the report that lists the pod. Refusals are also written to Log.
 	OnReport func(context.Context, Report)
 
-	// PinDir is a directory in bpffs that keeps the maps of slots for the next process. Without it, each process starts
-	// with new maps. The maps of a linked object are kept by the host, as long as the extension is registered.
+	// PinDir is a directory in bpffs that keeps the maps of slots for the next process. By default the host keeps them
+	// as long as the extension is registered, like those of a linked object. Cilium doesn't, so there the default is a
+	// directory "cnikit-extension-*" at the top of its bpffs, which depends on Socket and stays until the node reboots.
 	//
-	// If the same Version and code have pinned the maps, Serve passes them to Configure at once, before any Prepare.
+	// With PinDir, a restart needs no new load: if the same Version and code have pinned the maps, Serve passes them to
+	// Configure at once, before any Prepare.
 	PinDir string
 
 	// Instrument replaces Object for extensions that load their programs themselves. The host calls it for
@@ -108,7 +110,7 @@ func newService(s Server) (svc *service, err error) {
 	}
 
 	svc = &service{
-		server: s, log: cmp.Or(s.Log, slog.New(slog.DiscardHandler)),
+		server: s, log: cmp.Or(s.Log, slog.New(slog.DiscardHandler)), process: rand.Text(), pinDir: s.PinDir,
 		inbox:    inbox{arrived: make(chan struct{}, 1), partial: map[Kind]Place{}},
 		failures: loadFailures{byKey: map[string]*holds{}},
 	}

@@ -25,6 +25,7 @@ type service struct {
 	object   *object
 	changes  changes
 	code     string // digest of version and programs
+	process  string // random
 	inbox    inbox
 	failures loadFailures
 
@@ -32,6 +33,9 @@ type service struct {
 	own        *ownMaps              // nil until a host wants slots
 	configured map[string]*ebpf.Map  // as passed to Configure
 	ids        map[string]ebpf.MapID // of these maps
+
+	pinDir         string // Server.PinDir, or the result of chooseMapDir; empty until then
+	hostOwnsPinDir bool
 }
 
 // cookie carries an answer to the second phase, so the server does not keep state for loads that a host abandons.
@@ -86,6 +90,8 @@ func (s *service) prepare(ctx context.Context, w *wire.PrepareRequest) (_ *wire.
 	case f.GetObjects() && !f.Slots:
 		err = errors.New("the host supports only linked hooks, so it cannot use Server.Spec: also set Object, " +
 			"and upgrade the host if it is older")
+	case s.needsMapDir():
+		response.Digest = digest(s.code, s.process) // so that the host calls Instrument, which leads to the maps
 	default:
 		err = s.withOwnMaps(func(own *ownMaps) error {
 			ids, err := mapIDs(own.maps)
@@ -173,17 +179,26 @@ func (s *service) instrument(ctx context.Context,
 	case s.server.Instrument != nil:
 		err = s.server.Instrument(ctx, l)
 	default:
-		err = s.withOwnMaps(func(own *ownMaps) error {
-			if err := s.fill(l, own.maps, c.Constants); err != nil {
-				return err
-			}
-			return s.useOwnMaps(ctx, own, c.Reports)
-		})
+		err = s.instrumentWithObject(ctx, w, l, c)
 	}
 	if err != nil {
 		return nil, err
 	}
 	return l.receipts()
+}
+
+// instrumentWithObject fills the slots with the programs of Server.Object or Server.Spec.
+func (s *service) instrumentWithObject(ctx context.Context, w *wire.InstrumentRequest, l *Loaded, c cookie) error {
+	if err := s.chooseMapDir(w); err != nil {
+		return err
+	}
+
+	return s.withOwnMaps(func(own *ownMaps) error {
+		if err := s.fill(l, own.maps, c.Constants); err != nil {
+			return err
+		}
+		return s.useOwnMaps(ctx, own, c.Reports)
+	})
 }
 
 // fill loads the programs of the object for all slots.

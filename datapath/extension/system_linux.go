@@ -50,6 +50,29 @@ func withShortPath(path string, fn func(string) error) error {
 	return fn(fmt.Sprintf("/proc/self/fd/%d/%s", dir.Fd(), filepath.Base(path)))
 }
 
+// topOfBPFFS returns the highest visible directory of the bpffs that holds a path.
+func topOfBPFFS(path string) (top string, err error) {
+	var device uint64
+	for dir := filepath.Clean(path); dir != top; dir = filepath.Dir(dir) {
+		var system unix.Statfs_t
+		var file unix.Stat_t
+		if err := cmp.Or(unix.Statfs(dir, &system), unix.Stat(dir, &file)); err != nil {
+			return "", fmt.Errorf("find the host's bpffs at %s: %w", dir, err)
+		}
+
+		otherMount := top != "" && uint64(file.Dev) != device //nolint:unconvert // 32 bits on MIPS
+		if uint32(system.Type) != unix.BPF_FS_MAGIC || otherMount {
+			break
+		}
+		top, device = dir, uint64(file.Dev) //nolint:unconvert // as above
+	}
+
+	if top == "" {
+		return "", fmt.Errorf("the host's directory %q is not in a bpf file system", path)
+	}
+	return top, nil
+}
+
 // openPin opens a pinned program in a directory that another process can change. It goes through one O_PATH descriptor,
 // so the inode that it checks is the one that it loads.
 func openPin(dir *os.File, name string, uid int) (*ebpf.Program, error) {

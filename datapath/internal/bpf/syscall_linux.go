@@ -1,6 +1,7 @@
 package bpf
 
 import (
+	"fmt"
 	"io/fs"
 	"os"
 	"runtime"
@@ -59,6 +60,20 @@ func Open(path string) (*os.File, error) {
 		return nil, err
 	}
 	return os.NewFile(uintptr(fd), path), nil
+}
+
+// CheckPrivate fails unless the path is a directory that only the caller's user can enter.
+func CheckPrivate(path string) error {
+	var dir unix.Stat_t
+	if err := unix.Lstat(path, &dir); err != nil {
+		return &fs.PathError{Op: "lstat", Path: path, Err: err}
+	}
+	if dir.Mode&unix.S_IFMT != unix.S_IFDIR || int(dir.Uid) != os.Geteuid() || dir.Mode&0o077 != 0 {
+		return fmt.Errorf("%w: %s (owner %d, mode %04o) is not a directory of user %d with mode 0700: "+
+			"correct it, or choose another name",
+			fs.ErrPermission, path, dir.Uid, dir.Mode&0o7777, os.Geteuid())
+	}
+	return nil
 }
 
 func callOnPath(op string, command int, path string, fd int) (int, error) {

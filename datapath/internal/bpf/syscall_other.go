@@ -15,3 +15,6 @@ func Pin(Object, string) error { return errors.ErrUnsupported }
 
 // Open needs Linux.
 func Open(string) (*os.File, error) { return nil, errors.ErrUnsupported }
+
+// CheckPrivate needs Linux.
+func CheckPrivate(string) error { return errors.ErrUnsupported }

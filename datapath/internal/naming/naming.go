@@ -43,6 +43,11 @@ func CutMap(prefix, built string) (name string, found bool) {
 // get longer.
 func File(name string) string { return strings.ReplaceAll(url.QueryEscape(name), ".", ":") }
 
+// FromFile is the inverse of [File].
+func FromFile(file string) (string, error) {
+	return url.QueryUnescape(strings.ReplaceAll(file, ":", "."))
+}
+
 // MaxKernel is BPF_OBJ_NAME_LEN without the terminating NUL.
 const MaxKernel = 15
 

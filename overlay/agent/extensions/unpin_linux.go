@@ -51,7 +51,7 @@ func removeWithoutBPF(ctx context.Context, root string) error {
 		}
 	}
 
-	for _, dir := range []string{"attachments", "operations", "cache", "lock"} {
+	for _, dir := range []string{"attachments", "operations", "cache", "maps", "lock"} {
 		if err := os.RemoveAll(filepath.Join(root, dir)); err != nil {
 			return err
 		}
