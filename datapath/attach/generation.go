@@ -27,10 +27,13 @@ type LoadOptions struct {
 	// of their values has changed. Load calls the function with the old and the new map, after the verifier has accepted
 	// the programs. A nil function discards the data. In a data section, the unchanged variables are copied anyway.
 	// An entry for a map that can be kept has no effect. A PROG_ARRAY can only be discarded.
+	//
+	// The new version of a map that is pinned by name takes over the pin at the activation, and returns it in a rollback.
+	// Other programs keep the old map until they are loaded again.
 	Migrate map[string]func(from, to *ebpf.Map) error
 
-	// FreshIfIncompatible discards the data of all other maps that cannot be kept. By default Load fails with
-	// [ebpf.ErrMapIncompatible], so that the data is not lost by accident.
+	// FreshIfIncompatible discards the data of all other maps that cannot be kept, unless they are pinned by name. By
+	// default Load fails with [ebpf.ErrMapIncompatible], so that the data is not lost by accident.
 	FreshIfIncompatible bool
 }
 

@@ -2,16 +2,9 @@ package attach
 
 import (
 	"encoding/json"
-	"errors"
-	"fmt"
-	"io/fs"
-	"os"
-	"path/filepath"
 	"reflect"
 
 	"github.com/cilium/ebpf"
-
-	"github.com/cnikit/cnikit/datapath/internal/bpf"
 )
 
 // An orphan is one of the attachment's programs whose pins are out of reach: they were removed and the program has no
@@ -139,39 +132,4 @@ func (g *Generation) dropFreedMaps() {
 			delete(g.manifest.Maps, key)
 		}
 	}
-}
-
-// lostPins returns the missing paths of the maps that are pinned by name, by their keys in the collection. Only an
-// orphan has any: while the attachment's own pins are intact, removing a map's pin is the way to ask for a new map.
-func (g *Generation) lostPins(spec *ebpf.CollectionSpec, pinPath string) map[string]string {
-	if !g.orphaned || pinPath == "" {
-		return nil
-	}
-
-	lost := map[string]string{}
-	for key, m := range spec.Maps {
-		if m.Pinning != ebpf.PinByName {
-			continue
-		}
-
-		path := filepath.Join(pinPath, m.Name)
-		if _, err := os.Lstat(path); errors.Is(err, fs.ErrNotExist) {
-			lost[key] = path
-		}
-	}
-	return lost
-}
-
-// restorePins pins the maps that were inherited in place of lost pins, because the loader doesn't pin a replacement.
-func (data *inheritedData) restorePins() error {
-	for key, path := range data.lostPins {
-		m := data.maps[key]
-		if m == nil {
-			continue // the loader has created and pinned it
-		}
-		if err := except(bpf.Pin(m, path), fs.ErrExist); err != nil {
-			return fmt.Errorf("restore the pin of map %q: %w", key, err)
-		}
-	}
-	return nil
 }

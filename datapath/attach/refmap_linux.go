@@ -87,7 +87,7 @@ func (g *Generation) runsOwn(m *ebpf.Map, inner string) (bool, error) {
 	present, err := readRefs(m)
 	for _, entry := range present {
 		own := !nested && g.manifest.programName(uint32(entry)) != ""
-		if nested && !g.manifest.hasMap(ebpf.MapID(entry)) {
+		if nested && g.manifest.mapKey(ebpf.MapID(entry)) == "" {
 			m, err = ebpf.NewMapFromID(ebpf.MapID(entry))
 			if err != nil {
 				return false, fmt.Errorf("open an inner map, which needs CAP_SYS_ADMIN: %w", err)
@@ -102,8 +102,14 @@ func (g *Generation) runsOwn(m *ebpf.Map, inner string) (bool, error) {
 	return false, err
 }
 
-func (m manifest) hasMap(id ebpf.MapID) bool {
-	return slices.ContainsFunc(slices.Collect(maps.Values(m.Maps)), func(s storedMap) bool { return s.ID == id })
+// mapKey returns the key of a map of the generation, or "".
+func (m manifest) mapKey(id ebpf.MapID) string {
+	for key, stored := range m.Maps {
+		if id != 0 && stored.ID == id {
+			return key
+		}
+	}
+	return ""
 }
 
 // programName returns the name of a program of the generation, or "".

@@ -27,8 +27,13 @@ func (g *Generation) switchOn(named bool) error {
 	if err := g.switchPoints(g.ordered(), named); err != nil {
 		return errors.Join(err, g.rollBack(onFailure))
 	}
-	if err := g.commit(previous); err != nil {
-		return errors.Join(err, previous.setState(Active), g.rollBack(onFailure))
+
+	err := g.movePins(previous)
+	if err == nil {
+		err = g.commit(previous)
+	}
+	if err != nil {
+		return errors.Join(err, previous.setState(Active), previous.movePins(g), g.rollBack(onFailure))
 	}
 
 	if previous != nil {

@@ -139,7 +139,7 @@ func (s *service) writePinDir(own *ownMaps) error {
 	ids, err := mapIDs(own.maps)
 	for name, id := range ids {
 		file := pinPrefix + s.object.state[name] // as earlier versions of this package expect it
-		if present := pinnedID(filepath.Join(dir, file)); present != 0 && present != id {
+		if present := bpf.PinnedMapID(filepath.Join(dir, file)); present != 0 && present != id {
 			file = fmt.Sprint(file, "-", id)
 		}
 		if failed := bpf.Pin(own.maps[name], filepath.Join(dir, file)); !errors.Is(failed, fs.ErrExist) {
@@ -209,16 +209,4 @@ func (s *service) restorePinDir() error {
 		return err
 	}
 	return s.writePinDir(own)
-}
-
-// pinnedID returns 0 if the path is not a pinned map.
-func pinnedID(path string) ebpf.MapID {
-	m, err := ebpf.LoadPinnedMap(path, nil)
-	if err != nil {
-		return 0
-	}
-	defer func() { _ = m.Close() }()
-
-	ids, _ := mapIDs(map[string]*ebpf.Map{path: m})
-	return ids[path]
 }

@@ -27,6 +27,25 @@ func OpenProgram(path string) (*ebpf.Program, error) {
 	return pinned.Clone()
 }
 
+// MapID returns the ID of a map, or 0 if it is closed.
+func MapID(m *ebpf.Map) ebpf.MapID {
+	info := make([]uint32, 2) // struct bpf_map_info begins with type and ID
+	if Info(m, info) != nil {
+		return 0
+	}
+	return ebpf.MapID(info[1])
+}
+
+// PinnedMapID returns 0 if the path is not a pinned map.
+func PinnedMapID(path string) ebpf.MapID {
+	m, err := ebpf.LoadPinnedMap(path, nil)
+	if err != nil {
+		return 0
+	}
+	defer func() { _ = m.Close() }()
+	return MapID(m)
+}
+
 // NewBlob returns a map that holds data. bpffs has no regular files, so a pinned blob takes their place.
 func NewBlob(name string, data []byte) (*ebpf.Map, error) {
 	return ebpf.NewMap(&ebpf.MapSpec{
