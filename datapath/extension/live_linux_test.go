@@ -182,6 +182,11 @@ func (r *crashRig) finish() {
 	r.unregister("guard")
 	r.unregister("meter")
 	require.NotEmpty(r.t, r.pinned)
+
+	// Cilium's protocol has no directory for maps, so a plain extension keeps them outside the host's root.
+	for _, dir := range must(filepath.Glob(filepath.Dir(r.options.Root) + "/cnikit-extension-*"))(r.t) {
+		require.NoError(r.t, os.RemoveAll(dir))
+	}
 	r.eventually(func() bool {
 		left := kernelIDs()
 		maps.DeleteFunc(left, func(id any, _ bool) bool { return !r.pinned[id] && (r.initial[id] || !inGuest()) })
