@@ -6,7 +6,6 @@ import (
 	"fmt"
 	"math"
 	"slices"
-	"strings"
 
 	"github.com/cilium/ebpf"
 	"github.com/cilium/ebpf/asm"
@@ -20,13 +19,14 @@ import (
 // Masks is safe for concurrent use, and valid while the loaded maps are open.
 type Masks struct {
 	hooks     []string // by bit
+	names     []string // by bit: the hooks, and then their owners
 	low, high *ebpf.Map
 }
 
 // A mask has a bit set for each hook that does not run. Masks for low ifindexes are in an array, which is faster than a
 // hash map. The rest are in a hash map, because ifindexes keep growing as interfaces come and go.
 const (
-	maskBits    = 64
+	maskBits    = naming.MaxMaskBits
 	maskEntries = 16384 // of each map
 	noPrealloc  = 1     // BPF_F_NO_PREALLOC
 )
@@ -34,8 +34,8 @@ const (
 // Masks returns the masks of an entrypoint in [Options.Shared]. The maps come from a loaded collection that was built
 // from the plan ([ebpf.Collection.Maps]).
 //
-// The names of the maps with the masks depend on the set of hooks. So masks that are kept by name keep their meaning,
-// and a plan with other hooks begins without masks: set them before you attach its programs.
+// Package attach keeps the masks when the hooks change. The names of their maps depend on the set of hooks, so with
+// another loader, a plan with other hooks begins without masks: set them before you attach its programs.
 func (p *Plan) Masks(program string, loaded map[string]*ebpf.Map) (*Masks, error) {
 	at := slices.IndexFunc(p.entrypoints, func(e *entrypoint) bool { return e.name == program })
 	if at < 0 || p.entrypoints[at].mask == nil {
@@ -49,11 +49,14 @@ func (p *Plan) Masks(program string, loaded map[string]*ebpf.Map) (*Masks, error
 				name)
 		}
 	}
-	return &Masks{hooks: layout.hooks, low: loaded[layout.low], high: loaded[layout.high]}, nil
+	return &Masks{
+		hooks: layout.hooks, names: naming.MaskBits(layout.hooks, nil), low: loaded[layout.low], high: loaded[layout.high],
+	}, nil
 }
 
-// Set makes an interface run only the given hooks. "owner" means all hooks of an owner, "owner/name" a single hook. An
-// absent hook is an error. The change is one write to a map, which a program reads once for each packet.
+// Set makes an interface run only the given hooks. "owner" means all hooks of an owner, including those that a later
+// generation adds, and "owner/name" a single hook. An absent hook is an error. The change is one write to a map, which
+// a program reads once for each packet.
 func (m *Masks) Set(ifindex int, hooks ...string) error {
 	var runs uint64
 	for _, name := range hooks {
@@ -68,10 +71,10 @@ func (m *Masks) Set(ifindex int, hooks ...string) error {
 	return m.access("set", ifindex, func(in *ebpf.Map, key uint32) error { return in.Put(key, ^runs) })
 }
 
-// bits returns the bits of the hooks that "owner" or "owner/name" selects.
+// bits returns the bits of the names that "owner" or "owner/name" selects.
 func (m *Masks) bits(name string) (bits uint64) {
-	for bit, id := range m.hooks {
-		if owner, _, _ := strings.Cut(id, "/"); name == id || name == owner {
+	for bit, id := range m.names {
+		if name == id || name == naming.Owner(id) {
 			bits |= 1 << bit
 		}
 	}
@@ -143,9 +146,8 @@ func (p *Plan) addMasks(e *entrypoint) error {
 	}
 	slices.Sort(hooks)
 
-	id := naming.Digest(fmt.Sprintf("%q %q", e.name, hooks))
-	key := reserved + "masks_" + naming.Unambiguous(e.name) + "__" + id
-	e.mask = &maskLayout{hooks: hooks, low: key, high: key + "_high"}
+	lowKey, highKey, id := naming.Masks(e.name, hooks)
+	e.mask = &maskLayout{hooks: hooks, low: lowKey, high: highKey}
 
 	low := &ebpf.MapSpec{
 		Name: reserved + "mask_" + id, Type: ebpf.Array, KeySize: 4, ValueSize: 8, MaxEntries: maskEntries,

@@ -71,6 +71,13 @@ func (g *Generation) remove() error {
 	}
 	a := g.attachment
 	a.generations = slices.DeleteFunc(a.generations, func(other *Generation) bool { return other == g })
+
+	for _, other := range a.generations {
+		if other.state != Loaded && other.inherited.comesFrom(g) {
+			other.inherited.close() // it was kept for a rollback
+			other.inherited = nil
+		}
+	}
 	return nil
 }
 

@@ -153,7 +153,8 @@ func (g *Generation) releaseOwn() error {
 }
 
 // Rollback makes the previous generation active again, as [Generation.Activate] does. It is possible until [Retire] or
-// [Attachment.Close]. The effects of [Attachment.Add] and [Attachment.Remove] stay.
+// [Attachment.Close]. The effects of [Attachment.Add] and [Attachment.Remove] stay. So do the writes to masks,
+// variables and maps, as far as the entries fit, except for a migrated map or a new PROG_ARRAY.
 func (a *Attachment) Rollback() error {
 	return a.do("roll back", func() error {
 		g := a.find(Replaced)
@@ -166,7 +167,15 @@ func (a *Attachment) Rollback() error {
 				return err
 			}
 		}
-		return g.switchOn(recordedPoints)
+
+		// The copy is best effort: entries that no longer fit must not prevent a rollback.
+		g.inheritBack(a.find(Active))
+		_ = g.inherited.catchUp(g)
+		if err := g.switchOn(recordedPoints); err != nil {
+			return err
+		}
+		_ = g.inherited.catchUp(g)
+		return nil
 	})
 }
 

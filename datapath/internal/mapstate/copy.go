@@ -131,17 +131,41 @@ func (c *entryCopier) run() (err error) {
 		}
 	}
 
-	err = c.replayDeletions() // first, to make room
-	if err == nil {
-		err = Each(c.from, c.copy)
+	if err := c.replayDeletions(); err != nil { // first, to make room
+		return err
 	}
 
+	full := false
+	err = Each(c.from, func(key, value []byte) error {
+		err := c.copy(key, value)
+		if errors.Is(err, syscall.E2BIG) || errors.Is(err, syscall.ENOSPC) {
+			full, err = true, nil // go on: a rollback takes the entries that fit
+		}
+		return err
+	})
+
 	// A full LRU map evicts entries instead of returning an error.
-	overflowed := err == nil && len(c.copied) > int(c.to.MaxEntries())
-	if errors.Is(err, syscall.E2BIG) || errors.Is(err, syscall.ENOSPC) || overflowed {
+	overflowed := len(c.copied) > int(c.to.MaxEntries())
+	if err == nil && (full || overflowed) {
 		return refuse("it has more entries than the new max_entries of %d", c.to.MaxEntries())
 	}
 	return err
+}
+
+// reverse returns a copier that makes the old map equal to the new one.
+func (c *entryCopier) reverse() ([]copier, error) {
+	back := &entryCopier{from: c.to, to: c.from, copied: map[string]uint64{}}
+	return []copier{back}, back.assumeCopied(back.to)
+}
+
+// assumeCopied starts the copier as if it had written the entries of a map.
+func (c *entryCopier) assumeCopied(m *ebpf.Map) error {
+	return Each(m, func(key, value []byte) error {
+		if sum := c.hash(value); sum != 0 {
+			c.copied[string(key)] = sum
+		}
+		return nil
+	})
 }
 
 func (c *entryCopier) replayDeletions() error {
@@ -175,10 +199,16 @@ func (c *entryCopier) copy(key, value []byte) error {
 
 	if value == nil {
 		delete(c.copied, string(key))
+		if isArray(c.to.Type()) {
+			return nil // the other array is shorter
+		}
 		return c.to.Delete(key)
 	}
+	if err := Put(c.to, key, value); err != nil {
+		return err
+	}
 	c.copied[string(key)] = latest
-	return Put(c.to, key, value)
+	return nil
 }
 
 // hash returns 0 for an absent entry, and for a zeroed array element, which an array has from the start.
@@ -201,6 +231,27 @@ type variablePair struct {
 	section       *ebpf.Map // the old data section
 	from, to      Variable
 	read, written string // digests of the values at the last copy
+}
+
+// reverse returns a copier for each old section, which copies the variables that the new version has changed.
+func (c *variableCopier) reverse() (copiers []copier, _ error) {
+	bySection := map[*ebpf.Map]*variableCopier{}
+	for _, p := range c.pairs {
+		if bySection[p.section] == nil {
+			bySection[p.section] = &variableCopier{to: p.section}
+			copiers = append(copiers, bySection[p.section])
+		}
+
+		data, err := p.section.LookupBytes(uint32(0))
+		if err != nil {
+			return nil, err
+		}
+		back := bySection[p.section]
+		back.pairs = append(back.pairs, variablePair{
+			section: c.to, from: p.to, to: p.from, read: p.written, written: digest(p.from.bytesIn(data)),
+		})
+	}
+	return copiers, nil
 }
 
 // run copies the variables that have changed in their old section since the last run, but not in the new one.

@@ -6,6 +6,7 @@ import (
 	"fmt"
 	"hash/fnv"
 	"net/url"
+	"slices"
 	"strconv"
 	"strings"
 )
@@ -37,6 +38,43 @@ func CutMap(prefix, built string) (name string, found bool) {
 		return strings.CutSuffix(built, "."+strings.TrimRight(prefix, "_"))
 	}
 	return strings.CutPrefix(built, prefix)
+}
+
+// Masks returns the keys of the two maps with an entrypoint's masks, and the digest in them. The hooks are sorted, and
+// have the form "owner/name".
+func Masks(entrypoint string, hooks []string) (low, high, digest string) {
+	digest = Digest(fmt.Sprintf("%q %q", entrypoint, hooks))
+	low = Reserved + "masks_" + Unambiguous(entrypoint) + "__" + digest
+	return low, low + "_high", digest
+}
+
+// MaxMaskBits is the size of a mask.
+const MaxMaskBits = 64
+
+// MaskBits returns the names of a mask's bits: the sorted hooks, their owners, and as many of the former names as fit.
+// A bit is clear if the interface has selected the name. Programs read only the bits of the hooks; the others tell a
+// later set of hooks what to run.
+func MaskBits(hooks, former []string) []string {
+	names := slices.Clone(hooks)
+	add := func(name string) {
+		if len(names) < MaxMaskBits && !slices.Contains(names, name) {
+			names = append(names, name)
+		}
+	}
+
+	for _, id := range hooks {
+		add(Owner(id))
+	}
+	for _, name := range former {
+		add(name)
+	}
+	return names
+}
+
+// Owner returns the owner of "owner/name" or "owner".
+func Owner(id string) string {
+	owner, _, _ := strings.Cut(id, "/")
+	return owner
 }
 
 // File returns the name of an attachment's directory, without dots, which bpffs refuses. A Kubernetes name does not
