@@ -18,8 +18,9 @@ import (
 
 // The names in the directory of an attachment. docs/reference/datapath-formats.md describes the format.
 const (
-	linksDir  = "links"
-	spareLink = "spare"
+	linksDir   = "links"
+	spareLink  = "spare"
+	orphanFile = "orphan"
 
 	// In the directory of a generation.
 	manifestFile = "manifest"

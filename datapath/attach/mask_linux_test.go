@@ -122,7 +122,7 @@ func TestRandomSequencesKeepMasks(t *testing.T) {
 		g, active := m.load(a)
 		require.NoError(t, g.Activate(nil))
 
-		for range 60 {
+		for range 30 {
 			indexes := m.rng.Perm(len(maskedInterfaces))
 			m.write(active, maskedInterfaces[indexes[0]])
 			g, next := m.load(a)

@@ -25,10 +25,10 @@ func (g *Generation) bindManifest(manifest *ebpf.Map) error {
 	return nil
 }
 
-// orphanAt returns the orphan that a record's program replaces, with its generation, or 0. Without CAP_SYS_ADMIN it
+// orphanAt returns the generation of the orphan that a record's program replaces, or nil. Without CAP_SYS_ADMIN it
 // finds none. A list may hold several of the attachment's programs, so an orphan is skipped if one of the other records
 // names its program.
-func (a *Attachment) orphanAt(r *record, others records) (id ebpf.ProgramID, g *Generation) {
+func (a *Attachment) orphanAt(r *record, others records) (g *Generation) {
 	inUse := map[string]bool{}
 	for _, other := range others {
 		inUse[other.program] = true
@@ -41,22 +41,31 @@ func (a *Attachment) orphanAt(r *record, others records) (id ebpf.ProgramID, g *
 	})
 
 	for _, e := range entries {
-		if a.hasProgram(e.program) {
+		orphan := a.orphanOf(e.program)
+		if orphan == nil {
 			continue
 		}
 
-		m, found := manifestOf(e.program)
-		name := m.programName(uint32(e.program))
-		if !found || m.Dir != a.dir {
-			continue
-		}
-
-		firstUnclaimed := id == 0 && !inUse[name]
+		name := orphan.manifest.programName(uint32(e.program))
+		firstUnclaimed := g == nil && !inUse[name]
 		if name == r.program || firstUnclaimed {
-			id, g = e.program, &Generation{attachment: a, manifest: m, orphaned: true}
+			g = orphan
 		}
 	}
-	return id, g
+	return g
+}
+
+// orphanOf returns the generation of a program if that is an orphan, or nil.
+func (a *Attachment) orphanOf(id ebpf.ProgramID) *Generation {
+	if a.hasProgram(id) {
+		return nil
+	}
+
+	m, found := manifestOf(id)
+	if !found || m.Dir != a.dir {
+		return nil
+	}
+	return &Generation{attachment: a, manifest: m, orphanID: id}
 }
 
 // manifestOf reads the manifest that is bound to a program, if there is one.
@@ -98,30 +107,49 @@ func (g *Generation) install(p *place) error {
 		return p.install(g)
 	}
 
-	if id, _ := g.attachment.orphanAt(p.record, g.records); id != 0 {
+	if orphan := g.attachment.orphanAt(p.record, g.records); orphan != nil {
 		point := reflect.New(reflect.TypeOf(p.point)).Elem()
 		point.Set(reflect.ValueOf(p.point))
-		point.FieldByName("Takeover").SetUint(uint64(id))
+		point.FieldByName("Takeover").SetUint(uint64(orphan.orphanID))
 		p.record = &record{key: p.key, point: point.Interface().(Point), program: p.program}
 	}
 	return p.install(g)
 }
 
-// predecessor returns the generation whose maps the next one gets: the active one, or that of an orphan at the points.
+// predecessor returns the generation whose maps the next one gets: the active one, or that of an orphan.
 func (a *Attachment) predecessor(points Points) *Generation {
 	if g := a.find(Active); g != nil {
 		return g
 	}
 
 	wanted, _ := resolveAll(points) // the activation reports the error
+	if g := a.orphanAmong(wanted); g != nil {
+		return g
+	}
+
+	g := a.refusedOrphan()
+	if g != nil {
+		g.dropFreedMaps()
+	}
+	return g
+}
+
+// orphanAmong returns the generation of an orphan at one of the points that the active generation lacks, or nil.
+func (a *Attachment) orphanAmong(wanted records) *Generation {
 	for _, r := range wanted {
-		if _, g := a.orphanAt(r, nil); g != nil {
+		if a.find(Active).has(r.key) {
+			continue
+		}
+		if g := a.orphanAt(r, nil); g != nil {
 			g.dropFreedMaps()
 			return g
 		}
 	}
 	return nil
 }
+
+// orphaned reports whether the generation, which may be nil, is an orphan's.
+func (g *Generation) orphaned() bool { return g != nil && g.orphanID != 0 }
 
 // dropFreedMaps forgets an orphan's maps that were freed along with their pins.
 func (g *Generation) dropFreedMaps() {

@@ -42,13 +42,6 @@ func TestApplyWithKeepsAnOrphansMaps(t *testing.T) {
 	}
 }
 
-func TestLoadDoesNotFindAnOrphansMaps(t *testing.T) {
-	t.Parallel()
-	w, a := orphanedFirewall(t, firewall(clsact))
-	require.NoError(t, must(a.Load(bare(t, firewall(clsact)), attach.LoadOptions{}))(t).Activate(w.points(clsact)))
-	assert.False(t, w.guards(t, clsact))
-}
-
 func TestOrphansMapThatIsPinnedByName(t *testing.T) {
 	t.Parallel()
 	rule := func(t *testing.T, w *wire) uint32 {

@@ -215,6 +215,26 @@ func (t *refMap) copyTo(g *Generation, key string, old manifest) error {
 	return nil
 }
 
+// spareWrites keeps copyTo from overwriting the entries that were written to the new map since its load.
+func (t *refMap) spareWrites(to *ebpf.Map, loaded storedMap, old manifest) error {
+	present, err := readRefs(t.from)
+	if err != nil {
+		return err
+	}
+	written, err := readRefs(to)
+	if err != nil {
+		return err
+	}
+
+	t.copied = t.initialEntries(present, loaded.Initial, old)
+	for k, entry := range written {
+		if entry != loaded.Initial[k] {
+			t.copied[k] = present[k]
+		}
+	}
+	return nil
+}
+
 // initialEntries returns the old map's entries that date from its load; the new map has its own. Manifests from earlier
 // versions do not record them, so for those they are inferred from the new map.
 func (t *refMap) initialEntries(present, next refEntries, old manifest) refEntries {

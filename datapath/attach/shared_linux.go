@@ -46,19 +46,19 @@ func (o LoadOptions) missingPins(spec *ebpf.CollectionSpec) map[string]string {
 func (g *Generation) lostPins(missing map[string]string) map[string]string {
 	lost := map[string]string{}
 	for key, path := range missing {
-		if g != nil && (g.orphaned || g.manifest.Maps[key].Unpinned) {
+		if g != nil && (g.orphaned() || g.manifest.Maps[key].Unpinned) {
 			lost[key] = path
 		}
 	}
 	return lost
 }
 
-// restorePins pins the maps that were inherited in place of lost pins, because the loader doesn't pin a replacement.
-func (data *inheritedData) restorePins() error {
-	for key, path := range data.lostPins {
-		m := data.maps[key]
+// restorePins pins maps at those of their paths that are missing.
+func restorePins(paths map[string]string, all map[string]*ebpf.Map) error {
+	for key, path := range paths {
+		m := all[key]
 		if m == nil {
-			continue // the loader has created and pinned it
+			continue // the loader has created and pinned it, or omitted it
 		}
 		if err := except(bpf.Pin(m, path), fs.ErrExist); err != nil {
 			return fmt.Errorf("restore the pin of map %q: %w", key, err)
