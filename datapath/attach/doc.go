@@ -54,8 +54,10 @@
 //  3. [Generation.Activate] switches all hook points, or none if one fails. [Attachment.Rollback] switches them back.
 //  4. [Retire] waits until packets have left the old generation, and removes it.
 //
-// Unlike Apply, Load doesn't know the points. After lost pins it cannot find the programs that still run there, so
-// their successors start with empty maps. Nor do the steps try the other XDP attach type by themselves.
+// Programs can outlive the attachment's pins. Apply finds them at its points and loads the plan with their maps. Load
+// doesn't know the points, so Activate and Add copy the data into the new maps instead, by the same rules. An entry or
+// variable that you have written stays, and so does a map that you have filled and that could not be copied. For any
+// other such map, Activate fails, and the next Load starts with the old maps, even in another process.
 //
 // Activate switches exit handlers first, then array entries, then the other points. Last, it detaches the points that
 // the new generation lacks, in reverse order. It refuses an empty slot that would deny, and an entrypoint whose exit
@@ -87,12 +89,15 @@
 //   - A map with a bpf_timer, bpf_wq or bpf_task_work, at any depth, goes on calling the old program. So it is refused
 //     if any callback of its object has other code or constants, or uses a map or data section that is not kept.
 //   - Hook counters are kept if the hooks and their order are the same.
+//   - Masks keep selecting the same owners and hooks. A new hook runs on the interfaces without a mask, and on those
+//     that have selected its owner. A mask has room for 64 names: the hooks, then their owners, then former ones.
 //   - .rodata, .kconfig and the maps in [LoadOptions].Fresh are new.
 //   - Maps pinned by name or given in MapReplacements are up to the loader, and their pins outlive the attachment. Load
 //     refuses such a PROG_ARRAY with initial programs, which would run before the activation; fill it through
-//     [TailCall] points. The rule for timers applies to pinned maps, too.
-//   - If a map's pin by name was lost along with the attachment's pins, ApplyWith inherits the map from the running
-//     programs by the rules above, and pins it again.
+//     [TailCall] points. The rule for layouts applies to these maps too, and the rule for timers to pinned ones. If
+//     the active generation doesn't have the map, only fields with equal names are compared.
+//   - If a map's pin by name was lost along with the attachment's pins, or the map had none before, it is inherited by
+//     the rules above, and pinned.
 //
 // Layouts are compared by BTF: the names, offsets, sizes and signs of fields count, but the names of types don't.
 // Without BTF, only sizes count. LoadOptions.Migrate converts or discards a refused map, once, in Load.
@@ -100,7 +105,7 @@
 // which the program has noted that they are.
 //
 // The old programs write to a copied map until the switch, so Activate copies their changes before and after it. If
-// both versions have changed an entry, the new one's value stays.
+// both versions have changed an entry, the new one's value stays. Rollback copies the changes back.
 //
 // # Limits
 //
@@ -119,8 +124,8 @@
 // pins.
 //
 // The package needs CAP_BPF and CAP_NET_ADMIN. Other network namespaces, names of foreign programs, Takeover, slots and
-// [OpenTemporary] also need CAP_SYS_ADMIN. So do recovering from lost pins, and copying foreign programs or maps into a
-// new PROG_ARRAY or map of maps.
+// [OpenTemporary] also need CAP_SYS_ADMIN. So do recovering from lost pins, checking the layout of a map that the active
+// generation doesn't have, and copying foreign programs or maps into a new PROG_ARRAY or map of maps.
 //
 // [guide]: https://github.com/cnikit/cnikit/blob/main/docs/sdk/attach-a-program.md
 package attach

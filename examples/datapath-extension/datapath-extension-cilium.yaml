@@ -37,7 +37,7 @@ spec:
           image: localhost/datapath-extension:dev
           args:
             - -socket=/var/run/cilium/plugins/datapathextension/plugin.sock
-            - -pin-dir=/sys/fs/bpf/datapath-extension-maps # keeps the counts across restarts
+            - -pin-dir=/sys/fs/bpf/datapath-extension-maps # a new process has the counts before Cilium calls
             - -status-file=/status/refusal
             - -direction=egress # with Cilium's defaults, a hook for ingress misses the packets between pods
             - -count=53 # -drop=69 would drop the packets for that port

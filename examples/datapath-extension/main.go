@@ -42,7 +42,7 @@ func main() {
 	flag.StringVar(&s.Socket, "socket", "/run/cnikit/extensions/ports/plugin.sock", "`path` of the socket")
 	flag.StringVar(&s.Version, "version", "1", "`text` that identifies this version")
 	flag.StringVar(&s.PinDir, "pin-dir", "",
-		"`directory` in bpffs that keeps the counts if the host does not link the object")
+		"`directory` in bpffs for the counts if the host does not link the object (default: chosen for the host)")
 	flag.Func("count", "count the packets for this `port`; may be repeated", addTo(&f.count))
 	flag.Func("drop", "count and drop the packets for this `port`; may be repeated", addTo(&f.drop))
 	flag.Func("direction", "the `direction` to hook: ingress to pods (default), or egress from pods", f.setDirection)
