@@ -140,7 +140,8 @@ func TestRandomSequencesKeepMasks(t *testing.T) {
 				m.check(next, "after Rollback")
 			}
 
-			if active = next; m.rng.IntN(4) == 0 {
+			active = next
+			if m.rng.IntN(4) == 0 {
 				require.NoError(t, a.Close())
 				a = w.open(t, "a")
 				active.masks = masksOf(t, active.plan, a.Active())
