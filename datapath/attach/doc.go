@@ -124,8 +124,8 @@
 // pins.
 //
 // The package needs CAP_BPF and CAP_NET_ADMIN. Other network namespaces, names of foreign programs, Takeover, slots and
-// [OpenTemporary] also need CAP_SYS_ADMIN. So do recovering from lost pins, checking the layout of a map that the active
-// generation doesn't have, and copying foreign programs or maps into a new PROG_ARRAY or map of maps.
+// [OpenTemporary] also need CAP_SYS_ADMIN. So do recovering from lost pins, checking the layout of a map that the
+// active generation doesn't have, and copying foreign programs or maps into a new PROG_ARRAY or map of maps.
 //
 // [guide]: https://github.com/cnikit/cnikit/blob/main/docs/sdk/attach-a-program.md
 package attach

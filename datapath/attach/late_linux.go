@@ -89,8 +89,8 @@ func (g *Generation) replaceOrphans(wanted records, attach func() error) error {
 	return nil
 }
 
-// vacantPins returns the pins by name that lead to a new map instead of the orphan's. The generation's own load may have
-// created such a map, or an earlier one, or another attachment's.
+// vacantPins returns the pins by name that lead to a new map instead of the orphan's. The generation's own load may
+// have created such a map, or an earlier one, or another attachment's.
 func (g *Generation) vacantPins(orphan *Generation, loaded map[string]*ebpf.Map) map[string]string {
 	vacant := map[string]string{}
 	for key, m := range g.heir.spec.Maps {

@@ -76,7 +76,9 @@ func withState(m *ebpf.MapSpec) *ebpf.CollectionSpec {
 }
 
 // orphanedState leaves an orphan whose maps fill has written. It binds all maps to the program.
-func orphanedState(t *testing.T, spec *ebpf.CollectionSpec, fill func(*ebpf.Collection) error) (*wire, *attach.Attachment) {
+func orphanedState(t *testing.T, spec *ebpf.CollectionSpec,
+	fill func(*ebpf.Collection) error,
+) (*wire, *attach.Attachment) {
 	w := newWire(t)
 	a, o := w.open(t, "a"), pinsIn(w.Root)
 	o.Loader = func(spec *ebpf.CollectionSpec, o ebpf.CollectionOptions) (*ebpf.Collection, error) {

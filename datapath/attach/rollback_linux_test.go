@@ -20,11 +20,13 @@ func TestRollbackKeepsWritesToCopiedMaps(t *testing.T) {
 		return g.Collection
 	}
 	old := activate(2, map[string]byte{"count": 0, "limit": 5})
-	require.NoError(t, errors.Join(old.Maps["state"].Put(uint32(1), uint64(1)), old.Maps["state"].Put(uint32(2), uint64(1))))
+	require.NoError(t, old.Maps["state"].Put(uint32(1), uint64(1)))
+	require.NoError(t, old.Maps["state"].Put(uint32(2), uint64(1)))
 
 	next := activate(4, map[string]byte{"added": 0, "count": 0, "limit": 6})
 	state := next.Maps["state"]
-	require.NoError(t, errors.Join(state.Delete(uint32(1)), state.Put(uint32(2), uint64(2)), state.Put(uint32(3), uint64(3))))
+	require.NoError(t, state.Delete(uint32(1)))
+	require.NoError(t, errors.Join(state.Put(uint32(2), uint64(2)), state.Put(uint32(3), uint64(3))))
 	require.NoError(t, next.Variables["count"].Set(uint32(7)))
 
 	require.NoError(t, a.Rollback())
