@@ -53,6 +53,56 @@ func (g *Generation) lostPins(missing map[string]string) map[string]string {
 	return lost
 }
 
+// followPins adds to the old keys of each object those of the hooks' maps that gain or lose a pin by name. Such a map
+// has no prefix while it is pinned, and so moves between the hook's object and the instrumented one.
+func (data *inheritedData) followPins(oldKeys map[*object]map[string]string, old, objects []*object,
+	next manifest, missingPins map[string]string,
+) {
+	before := data.from.manifest
+	passedOn := map[string]bool{}
+	for _, to := range objects {
+		for name := range to.keys {
+			passedOn[oldKeys[to][name]] = true
+		}
+	}
+
+	for _, to := range objects {
+		for name, key := range to.keys {
+			if oldKeys[to][name] != "" {
+				continue
+			}
+
+			isSource := func(from *object) bool {
+				oldKey, exists := from.keys[name]
+				moved := (from.prefix == "") != (to.prefix == "")
+				return exists && moved && !passedOn[oldKey] && before.usersOf(oldKey).shares(next.usersOf(key), sameName)
+			}
+			i := slices.IndexFunc(old, isSource)
+			if i < 0 {
+				continue
+			}
+
+			if oldKeys[to] == nil {
+				oldKeys[to] = map[string]string{}
+			}
+			oldKeys[to][name] = old[i].keys[name]
+			passedOn[old[i].keys[name]] = true
+			if path := missingPins[key]; path != "" {
+				data.lostPins[key] = path
+			}
+		}
+	}
+}
+
+// usersOf returns the hooks that use a map, as an object without maps.
+func (m manifest) usersOf(key string) *object {
+	users := &object{}
+	for _, i := range m.Maps[key].Users {
+		users.hooks = append(users.hooks, m.Hooks[i])
+	}
+	return users
+}
+
 // restorePins pins maps at those of their paths that are missing.
 func restorePins(paths map[string]string, all map[string]*ebpf.Map) error {
 	for key, path := range paths {

@@ -6,10 +6,12 @@ import (
 	"testing"
 
 	"github.com/cilium/ebpf"
+	"github.com/cilium/ebpf/asm"
 	"github.com/cilium/ebpf/btf"
 	"github.com/stretchr/testify/assert"
 	"github.com/stretchr/testify/require"
 
+	"github.com/cnikit/cnikit/datapath"
 	"github.com/cnikit/cnikit/datapath/attach"
 )
 
@@ -142,6 +144,31 @@ func TestMapKeepsItsDataWhenItGetsAPin(t *testing.T) {
 
 	must(a.ApplyWith(bare(t, pinnedStats("packets", "bytes")), nil, pinsIn(w.Root)))(t)
 	assert.Equal(t, [2]uint32{7, 7000}, w.pinnedStats(t))
+}
+
+func TestMapOfAHookKeepsItsDataWhenItsPinComesAndGoes(t *testing.T) {
+	t.Parallel()
+	w := &wire{paths: paths{Root: bpffs(t)}}
+	a := w.open(t, "a")
+	apply := func(owner string, pinning ebpf.PinType) *ebpf.Map {
+		code := withMap(hash(4, structOf("stats", "packets", "bytes")))
+		code.Maps["state"].Pinning = pinning
+		use := asm.LoadMapPtr(asm.R1, 0).WithReference("state")
+		code.Programs["p"].Instructions = append(asm.Instructions{use}, exit(-1)...)
+
+		hook := datapath.Hook{Owner: owner, Name: "h", Entrypoint: "e", Kind: datapath.Pre, Collection: code, Program: "p"}
+		plan := must(datapath.NewPlan(single(ebpf.SchedCLS, "e", exit(-1)), []datapath.Hook{hook}, datapath.Options{}))(t)
+		return must(a.ApplyWith(plan, nil, pinsIn(w.Root)))(t).Collection.Maps[plan.Maps("e", owner, "h")["state"]]
+	}
+	require.NoError(t, apply("acme", ebpf.PinNone).Put(uint32(0), [2]uint32{7, 7000}))
+
+	apply("acme", ebpf.PinByName)
+	assert.Equal(t, [2]uint32{7, 7000}, w.pinnedStats(t))
+	assert.Equal(t, [2]uint32{7, 7000}, lookup[[2]uint32](t, apply("acme", ebpf.PinNone), 0))
+
+	apply("acme", ebpf.PinByName)
+	var value [2]uint32
+	assert.ErrorIs(t, apply("other", ebpf.PinNone).Lookup(uint32(0), &value), ebpf.ErrKeyNotExist, "another owner's map")
 }
 
 func TestHandlesLeavePinsByNameAlone(t *testing.T) {
