@@ -29,5 +29,5 @@ func TestAnOverdueAddNamesItsStepAndKeepsItsLock(t *testing.T) {
 
 	c.Timeout = 5 * time.Second // the answer has a twentieth of it to arrive
 	requireCode(t, call(t, c.Handler(), add, "a"), cni.CodeTryAgain, "the doorman")
-	require.Error(t, call(t, hasty(c).Handler(), check, "a"))
+	require.Error(t, call(t, hasty(c).Handler(), check, "a", `"agent":{"vital":true}`))
 }
