@@ -1,6 +1,7 @@
 package chain
 
 import (
+	"bytes"
 	"context"
 	"fmt"
 	"os"
@@ -199,6 +200,22 @@ func TestDelOfAnUnknownAttachment(t *testing.T) {
 		require.NoError(t, s.Del(t.Context(), s.list("net"), a))
 		assert.True(t, s.hasInterface())
 	})
+	t.Run("but a record without an identity knows its container by the IP", func(t *testing.T) {
+		k, a := newKit(t, false, map[string]script{"a": {cni.CommandAdd: {Print: `{"cniVersion": "1.0.0",
+			"interfaces": [{"name": "eth0", "mac": "02:00:00:00:00:77", "sandbox": "x"}],
+			"ips": [{"address": "10.77.0.2/24", "interface": 0}]}`}}}), s.pod("c2")
+		a.NetNS = fmt.Sprintf("/proc/%d/ns/net", process.Process.Pid)
+		k.LibcniDirs = []string{t.TempDir()}
+		_, err := k.Add(t.Context(), conflist(t, "1.0.0", "a"), a)
+		require.NoError(t, err)
+
+		file := filepath.Join(k.LibcniDirs[0], "results", "net-c2-eth0")
+		require.NoError(t, os.WriteFile(file, bytes.Replace(s.read(file), []byte(`"cnikit"`), []byte(`"x"`), 1), 0o600))
+		require.NoError(t, host.Do(exec.Command(testenv.Tool(t, "ip"), "addr", "add", "10.77.0.2/24", "dev", "eth0").Run))
+
+		require.NoError(t, k.Del(t.Context(), conflist(t, "1.0.0", "a"), a))
+		assert.Equal(t, a.NetNS, k.seen()[1].Inv.NetNS)
+	})
 	t.Run("with the host's namespace", func(t *testing.T) {
 		for _, ifName := range []string{"eth0", "absent"} { // the plugin loopback would set lo down
 			k, a := newKit(t, false, map[string]script{"a": nil}), s.pod("c1")
@@ -249,6 +266,13 @@ func TestUsualDelReadsNoOtherRecord(t *testing.T) {
 	}
 }
 
+// lockingPlugin creates the path of the namespace, and fails.
+type lockingPlugin struct{}
+
+func (lockingPlugin) Handle(_ context.Context, inv cni.Invocation) ([]byte, error) {
+	return nil, cni.Errorf(cni.CodeInternal, "unknown FS magic (%v)", os.WriteFile(inv.NetNS, nil, 0o600))
+}
+
 func TestDelContinuesOnceTheNamespaceIsGone(t *testing.T) {
 	testenv.Root(t)
 	l := abc(t, "1.0.0")
@@ -290,6 +314,18 @@ func TestDelContinuesOnceTheNamespaceIsGone(t *testing.T) {
 		k := inheriting(t, map[string]string{"results/net-c1-eth0": oldResult})
 		require.ErrorIs(t, k.Del(t.Context(), conflist(t, "1.0.0", "a", "absent"), pod()), cni.ErrPluginNotFound)
 		assert.Equal(t, []string{"DEL a"}, k.order())
+	})
+	t.Run("a plugin that leaves a file at the missing path, as sbr does", func(t *testing.T) {
+		k := newKit(t, false, map[string]script{"a": nil, "b": {cni.CommandDel: {Code: 999, Msg: "no"}}, "c": nil})
+		a := Attachment{ContainerID: "c1", NetNS: filepath.Join(t.TempDir(), "c1"), IfName: "eth0"}
+		plugins := k.Executor.(cni.Builtin)
+		plugins["locking"] = lockingPlugin{}
+
+		withLock, err := Parse([]byte(`{"cniVersion": "1.0.0", "name": "net",
+			"plugins": [{"type": "scripted-a"}, {"type": "locking"}]}`))
+		require.NoError(t, err)
+		require.Error(t, k.Del(t.Context(), withLock, a))
+		assert.Empty(t, k.seen()[0].Inv.NetNS)
 	})
 	t.Run("a running process", func(t *testing.T) {
 		testenv.Since(t, 5, 14, "SO_NETNS_COOKIE")
