@@ -82,9 +82,9 @@
 //
 // A node sends with the [overlay.Parameters] that the receiver advertises. After a
 // restart with new values it keeps its earlier device as long as any node advertises
-// the earlier values, and for [Config].Linger afterwards. So nodes can change one by
-// one, and back: start the backend, wait for [Backend.Essential], and advertise
-// [Backend.Tunnel].
+// the earlier values, and for [Config].Linger after it has seen the last one change. So
+// nodes can change one by one, and back: start the backend, wait for [Backend.Essential],
+// and advertise [Backend.Tunnel].
 //
 // By default the VNI is a part of the device's name and alias. The backend then recognizes the earlier device by its
 // tunnel address and its route protocol, so change neither together with the VNI. The device records that protocol in
@@ -99,8 +99,8 @@
 // error of a key names a foreign link or route that conflicts with it, and
 // [Backend.Describe] lists other causes of lost packets. [Backend.Cleanup] removes
 // the marked state. Two backends in one namespace need different devices and route
-// protocols, and different VNIs unless their underlays have different IP families. Each
-// needs its own engine, because their targets have the same names.
+// protocols, or they delete each other's routes, and different VNIs unless their underlays
+// have different IP families. Each needs its own engine, because their targets have the same names.
 //
 // # Taking over a device
 //
