@@ -6,6 +6,7 @@ import (
 	"fmt"
 	"slices"
 
+	"github.com/cnikit/cnikit/internal/foreign"
 	"github.com/cnikit/cnikit/internal/names"
 	"github.com/cnikit/cnikit/internal/ordered"
 )
@@ -39,6 +40,7 @@ type Delegate struct {
 	netnsForDel func() (string, error)
 
 	added      *Result // the result of Add, if the delegate has its own attachment
+	renamed    bool    // ifName is not the request's
 	spares     bool    // Add has failed, and the interface existed before
 	negotiated bool
 }
@@ -54,33 +56,49 @@ func (r *Request[C]) Delegate(plugin string) *Delegate {
 // the DEL is registered with [Request.Undo].
 //
 // If the container already had the interface, a failed delegate gets no CNI_NETNS, because it would remove that
-// interface by its name. The same holds for the runtime's DEL, which learns of it from a note in /run/cnikit/foreign.
-// An interface that prevResult lists is the attachment's own, and an IPAM plugin always gets the path.
+// interface by its name. The same holds for the runtime's DEL, which learns of it from a note below /run/cnikit. If the
+// interface is from an earlier ADD of this attachment, no DEL runs, so it keeps its addresses. An interface that
+// prevResult lists is the attachment's own, and an IPAM plugin always gets the path.
 //
-// Either DEL frees all that the delegate keeps for the attachment, also the addresses of an earlier ADD. A runtime
-// should not send a second ADD; ifconfig.CreatePair and [Delegates.Add] refuse one before any delegate runs.
+// An IPAM plugin's DEL also frees the addresses of an earlier ADD. A runtime should not send a second ADD;
+// ifconfig.CreatePair and [Delegates.Add] refuse one before any delegate runs.
 func (d *Delegate) Add(ctx context.Context) (*Result, error) {
-	link, taken := d.findForeignLink()
+	link, who := d.findOccupant()
+	needsNotes := link != foreign.Link{}
+	if needsNotes && who == nobody {
+		d.claim(link) // in case we are killed
+	}
+
 	result, err := d.add(ctx)
-	switch {
-	case err == nil:
-		if taken { // the delegate works on an existing interface
-			d.spares = false
-			foreignNotes.Remove(d.attachment())
-		}
-		if d.hasOwnAttachment() {
-			d.added = result.Clone()
-		}
-		d.undo("ADD of plugin "+d.plugin, d.Del)
-		return result, nil
-	case taken:
+	if err != nil {
+		return nil, d.undoFailedAdd(ctx, err, link, who)
+	}
+
+	if needsNotes {
+		link, _ = foreign.Find(d.inv.NetNS, d.ifName)
+		d.claim(link)
+	}
+	if d.hasOwnAttachment() {
+		d.added = result.Clone()
+	}
+	d.undo("ADD of plugin "+d.plugin, d.Del)
+	return result, nil
+}
+
+// undoFailedAdd runs the DEL that must follow a failed ADD, which has found link under its name.
+func (d *Delegate) undoFailedAdd(ctx context.Context, err error, link foreign.Link, who occupant) error {
+	switch who {
+	case earlierAdd:
+		return err
+	case stranger:
 		d.spare(link)
 	}
 
-	if d.validate() != nil || errors.Is(err, ErrPluginNotFound) {
-		return nil, err // it did not run
+	if d.validate() != nil || errors.Is(err, ErrPluginNotFound) { // it did not run
+		claimedNotes.Remove(d.attachment())
+		return err
 	}
-	return nil, rollBack(ctx, err, []undoStep{{"ADD of plugin " + d.plugin, d.Del}}, d.inv.logger())
+	return rollBack(ctx, err, []undoStep{{"ADD of plugin " + d.plugin, d.Del}}, d.inv.logger())
 }
 
 func (d *Delegate) add(ctx context.Context) (*Result, error) {
@@ -99,7 +117,10 @@ func (d *Delegate) add(ctx context.Context) (*Result, error) {
 // Del runs DEL. The delegate gets no CNI_NETNS if the path leads to the plugin's own namespace, where it would remove
 // the host's interface of that name (but see [Plugin].AllowHostNetNS), or to a file that is not a network namespace,
 // which it would fail to open. A path that does not exist is passed on, as is /dev/null, because some plugins find
-// their device or record by it. The same holds for the DEL that undoes an ADD. [Delegate.Add] has one more case.
+// their device or record by it. The same holds for the DEL that undoes an ADD.
+//
+// Nor does the delegate get the path if its interface may be somebody else's. That is so after an ADD has found it (see
+// [Delegate.Add]), and for another name than the request's, unless prevResult lists it or our ADD has made it.
 func (d *Delegate) Del(ctx context.Context) error { return d.do(ctx, CommandDel) }
 
 // Check runs CHECK.
@@ -121,6 +142,10 @@ func (d *Delegate) do(ctx context.Context, command Command) error {
 // run calls the delegate and translates STATUS errors as [Delegate.Status] describes.
 func (d *Delegate) run(ctx context.Context, c delegateCall) ([]byte, error) {
 	out, err := d.executeWithFallback(ctx, c)
+	if err == nil {
+		d.tidyNotes(c.command)
+	}
+
 	statusFailed := c.command == CommandStatus && err != nil
 	if statusFailed && (codeOf(err) == CodeInternal || errors.Is(err, ErrPluginNotFound)) {
 		return nil, Errorf(CodeNotAvailable, "%w", err)

@@ -55,6 +55,7 @@ func (r *Request[C]) DelegateWith(plugin string, o DelegateOptions) *Delegate {
 
 	if o.IfName != "" {
 		d.ifName, d.inv.IfName = o.IfName, o.IfName
+		d.renamed = o.IfName != r.IfName
 		d.rejectOption("IfName", o.IfName, names.Interface(o.IfName))
 	}
 

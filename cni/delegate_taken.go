@@ -8,8 +8,11 @@ import (
 	"github.com/cnikit/cnikit/internal/ordered"
 )
 
-// foreignNotes is where plugins note the interfaces that a failed ADD has found, for the runtime's DEL.
-const foreignNotes foreign.Notes = "/run/cnikit/foreign"
+// An ADD leaves these notes for a DEL that comes without a result.
+const (
+	foreignNotes foreign.Notes = "/run/cnikit/foreign" // the interface that made it fail
+	claimedNotes foreign.Notes = "/run/cnikit/claimed" // the interface that it has made, or is about to make
+)
 
 // attachment identifies the delegate's attachment among those of all plugins on the node.
 func (d *Delegate) attachment() string {
@@ -35,21 +38,41 @@ func (d *Delegate) isIPAM() bool {
 	return d.config == nil && ipam.Fold("type").Text("type") == d.plugin
 }
 
-// findForeignLink returns the interface that is in the way of the delegate's ADD. If there is none, it drops the note
-// of an earlier ADD.
-func (d *Delegate) findForeignLink() (link foreign.Link, found bool) {
+// occupant says who has the delegate's interface name in the container.
+type occupant int
+
+const (
+	nobody     occupant = iota // or it does not matter, or we cannot tell
+	earlierAdd                 // of the same attachment
+	stranger
+)
+
+// findOccupant looks at the delegate's interface name before an ADD. The link is zero if no note is needed.
+func (d *Delegate) findOccupant() (foreign.Link, occupant) {
 	if !d.mayMeetForeignLink() {
-		return foreign.Link{}, false
+		return foreign.Link{}, nobody
 	}
 
 	// A plugin that allows its own namespace has asked for delegates to get it too.
-	if kind, _ := inspectNetNS(d.inv.NetNS); kind == netnsOther {
-		link, found = foreign.Find(d.inv.NetNS, d.ifName)
+	if kind, _ := inspectNetNS(d.inv.NetNS); kind != netnsOther {
+		return foreign.Link{}, nobody
 	}
-	if !found {
-		foreignNotes.Remove(d.attachment())
+
+	link, found := foreign.Find(d.inv.NetNS, d.ifName)
+	switch {
+	case !found:
+		return link, nobody
+	case claimedNotes.Has(d.attachment(), d.inv.NetNS):
+		return link, earlierAdd
 	}
-	return link, found
+	return link, stranger
+}
+
+// claim lets the delegate's DELs have the namespace, for as long as it has this interface.
+func (d *Delegate) claim(link foreign.Link) {
+	d.spares = false
+	foreignNotes.Remove(d.attachment())
+	_ = claimedNotes.Put(d.attachment(), link) // mustSpare expects no claim where none can be written
 }
 
 // spare keeps the namespace from the delegate's DELs for as long as it has this interface.
@@ -60,17 +83,42 @@ func (d *Delegate) spare(link foreign.Link) {
 	}
 }
 
-// mustSpare reports whether a DEL with the namespace would remove the interface that a failed ADD has found.
+// mustSpare reports whether a DEL with the namespace could remove somebody else's interface.
 func (d *Delegate) mustSpare(netns string) bool {
-	return d.spares || (foreignNotes.Has(d.attachment(), netns) && d.mayMeetForeignLink())
+	switch {
+	case d.spares:
+		return true
+	case foreignNotes.Has(d.attachment(), netns):
+		return d.mayMeetForeignLink()
+	case !d.renamed || d.added != nil:
+		return false
+	}
+
+	// The runtime vouches only for its own CNI_IFNAME, and knows nothing of this one.
+	_, who := d.findOccupant()
+	return who == stranger && claimedNotes.Writable()
+}
+
+// tidyNotes removes the notes that a successful command has outdated.
+func (d *Delegate) tidyNotes(command Command) {
+	switch {
+	case command == CommandDel:
+		claimedNotes.Remove(d.attachment())
+	case command == CommandGC && !d.isIPAM():
+		claimedNotes.Sweep()
+		foreignNotes.Sweep()
+	}
 }
 
 // refuseTakenNames returns an error if the container has an interface that one of the delegates would create.
 func (ds Delegates) refuseTakenNames() error {
 	var errs []error
 	for _, d := range ds {
-		if link, found := d.findForeignLink(); found {
+		link, who := d.findOccupant()
+		if who == stranger {
 			d.spare(link)
+		}
+		if who != nobody {
 			errs = append(errs, Errorf(CodeInvalidEnvironment, "delegate to plugin %q: CNI_IFNAME=%q cannot be used: "+
 				"the container already has that interface; DEL its attachment first, or choose another name", d.plugin, d.ifName))
 		}

@@ -33,6 +33,7 @@ func newContainer(t *testing.T, interfaces ...string) container {
 	t.Cleanup(func() {
 		assert.NoError(t, ns.Close())
 		foreign.Notes("/run/cnikit/foreign").Sweep()
+		foreign.Notes("/run/cnikit/claimed").Sweep()
 	})
 
 	c := container{t: t, ns: ns, delegate: &recorder{}}
@@ -112,8 +113,52 @@ func TestDelegatesRefuseASecondAdd(t *testing.T) {
 	require.Error(t, c.call(p, cni.CommandAdd))
 	assert.Len(t, c.delegate.calls, 3, "a DEL would free the addresses of the first")
 
-	require.NoError(t, c.call(p, cni.CommandDel, prevOfTwo))
-	assert.Equal(t, []string{"net2"}, c.interfaces(), "the result shows which are the attachment's")
+	require.NoError(t, c.call(p, cni.CommandDel))
+	assert.Empty(t, c.interfaces(), "they are still the attachment's, even without a prevResult")
+}
+
+// The runtime vouches only for the interface that it names.
+func TestDelegatesRemoveAFurtherInterfaceOnlyOnEvidence(t *testing.T) {
+	t.Run("without an ADD", func(t *testing.T) {
+		c := newContainer(t, "eth0", "net1")
+		require.NoError(t, c.call(delegating(c.delegate, threeNetworks), cni.CommandDel))
+		assert.Equal(t, []string{"net1"}, c.interfaces())
+	})
+	t.Run("with the result of an older release's ADD", func(t *testing.T) {
+		c := newContainer(t, "eth0", "net1", "net2")
+		require.NoError(t, c.call(delegating(c.delegate, threeNetworks), cni.CommandDel, prevOfTwo))
+		assert.Equal(t, []string{"net2"}, c.interfaces())
+	})
+	t.Run("in a repeated DEL", func(t *testing.T) {
+		c := newContainer(t)
+		p := delegating(c.delegate, threeNetworks)
+		require.NoError(t, errors.Join(c.call(p, cni.CommandAdd), c.call(p, cni.CommandDel), c.create("net1")))
+		require.NoError(t, c.call(p, cni.CommandDel))
+		assert.Equal(t, []string{"net1"}, c.interfaces())
+	})
+	t.Run("after a stranger has replaced it", func(t *testing.T) {
+		c := newContainer(t)
+		p := delegating(c.delegate, threeNetworks)
+		require.NoError(t, errors.Join(c.call(p, cni.CommandAdd), c.ip("link", "del", "net1"), c.create("net1")))
+		require.NoError(t, c.call(p, cni.CommandDel))
+		assert.Equal(t, []string{"net1"}, c.interfaces())
+	})
+	t.Run("after an ADD that has failed halfway, as has its undo", func(t *testing.T) {
+		c := newContainer(t)
+		p, working := delegating(c.delegate, threeNetworks), c.delegate.answer
+		c.delegate.answer = func(_ string, inv cni.Invocation) ([]byte, error) {
+			if inv.Command == cni.CommandAdd && c.create(inv.IfName) == nil && inv.IfName != "net1" {
+				return []byte(`{}`), nil
+			}
+			return nil, errors.New("killed")
+		}
+		require.Error(t, c.call(p, cni.CommandAdd))
+		require.Equal(t, []string{"eth0", "net1"}, c.interfaces())
+
+		c.delegate.answer = working
+		require.NoError(t, c.call(p, cni.CommandDel))
+		assert.Empty(t, c.interfaces())
+	})
 }
 
 func TestDelegateSparesAForeignInterface(t *testing.T) {
@@ -131,6 +176,16 @@ func TestDelegateSparesAForeignInterface(t *testing.T) {
 		require.NoError(t, c.call(wrapper(c), cni.CommandDel))
 		assert.Equal(t, []string{"ADD eth0", "DEL eth0", "DEL eth0"}, c.delegate.commands())
 		assert.Equal(t, []string{"eth0"}, c.interfaces())
+	})
+
+	t.Run("a second ADD frees nothing, and DEL removes the first", func(t *testing.T) {
+		c := newContainer(t)
+		require.NoError(t, c.call(wrapper(c), cni.CommandAdd))
+		require.Error(t, c.call(wrapper(c), cni.CommandAdd))
+		assert.Equal(t, []string{"ADD eth0", "ADD eth0"}, c.delegate.commands())
+
+		require.NoError(t, c.call(wrapper(c), cni.CommandDel))
+		assert.Empty(t, c.interfaces())
 	})
 
 	for name, member := range map[string]string{"a chained plugin": prevOfTwo, "IPAM": `"ipam":{"type":"pair"}`} {

@@ -1,4 +1,4 @@
-// Package foreign remembers the interfaces that an ADD found in its way.
+// Package foreign tells an attachment's interface from somebody else's, by what its ADD has found in the namespace.
 //
 // Most plugins remove CNI_IFNAME by its name. The DEL that must follow a failed ADD would thus remove the very
 // interface that made it fail. That DEL comes without a result, perhaps more than once and from another process, so
@@ -22,17 +22,18 @@ type Link struct {
 	NetNS string `json:"netns"` // a path
 	Inode uint64 `json:"inode"` // of the namespace
 	Name  string `json:"name"`
-	Index int    `json:"index"`
+	Index int    `json:"index"` // 0: the name is free, so this stands for the next interface that gets it
 }
 
 // isAt reports whether the interface is in the namespace at path, under the same name.
 func (l Link) isAt(path string) bool {
 	now, found := Find(path, l.Name)
-	return found && now.Inode == l.Inode && now.Index == l.Index
+	sameLink := now.Index == l.Index || l.Index == 0
+	return found && now.Inode == l.Inode && sameLink
 }
 
-// Notes is a directory with one note for each attachment whose last ADD has found its interface name taken. An
-// attachment is any text that identifies one. The empty Notes has none.
+// Notes is a directory that names at most one interface for each attachment, such as the one that its last ADD has found
+// in its way. An attachment is any text that identifies one. The empty Notes has none.
 //
 // A note stays as long as its interface, because DEL may be repeated. Notes are not synced, since no namespace
 // survives a power failure.
@@ -43,10 +44,14 @@ func (n Notes) path(attachment string) string {
 	return filepath.Join(string(n), hex.EncodeToString(sum[:]))
 }
 
-// Add notes that the attachment has not made the interface. It also sweeps, so that notes cannot pile up without GC.
+// Add is [Notes.Put] for a note that no DEL removes. It sweeps first, so that such notes cannot pile up without GC.
 func (n Notes) Add(attachment string, l Link) error {
 	n.Sweep()
+	return n.Put(attachment, l)
+}
 
+// Put writes the attachment's note.
+func (n Notes) Put(attachment string, l Link) error {
 	data, err := json.Marshal(l)
 	if err == nil {
 		err = os.MkdirAll(string(n), 0o700)
@@ -55,12 +60,19 @@ func (n Notes) Add(attachment string, l Link) error {
 		err = os.WriteFile(n.path(attachment), data, 0o600)
 	}
 	if err != nil {
-		return fmt.Errorf("note that interface %s existed before the ADD: %w", l.Name, err)
+		return fmt.Errorf("write a note about interface %s: %w", l.Name, err)
 	}
 	return nil
 }
 
-// Has reports whether the namespace at path still has the interface that the attachment's ADD found.
+// Writable reports whether this process can write notes. Otherwise, the absence of one says nothing.
+func (n Notes) Writable() bool {
+	const probe = "" // no attachment
+	defer n.Remove(probe)
+	return n.Put(probe, Link{}) == nil
+}
+
+// Has reports whether the namespace at path still has the interface of the attachment's note.
 func (n Notes) Has(attachment, path string) bool {
 	if n == "" {
 		return false
