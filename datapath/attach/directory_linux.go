@@ -23,12 +23,13 @@ const (
 	orphanFile = "orphan"
 
 	// In the directory of a generation.
-	manifestFile = "manifest"
-	programsDir  = "programs"
-	mapsDir      = "maps"
-	slotsDir     = "slots"
-	pointsDir    = "points"
-	takenDir     = "taken"
+	manifestFile  = "manifest"
+	inheritedFile = "inherited"
+	programsDir   = "programs"
+	mapsDir       = "maps"
+	slotsDir      = "slots"
+	pointsDir     = "points"
+	takenDir      = "taken"
 )
 
 // pinName is [naming.File] for names of any length.

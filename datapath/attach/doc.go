@@ -59,6 +59,11 @@
 // variable that you have written stays, and so does a map that you have filled and that could not be copied. For any
 // other such map, Activate fails, and the next Load starts with the old maps, even in another process.
 //
+// Generations without points make no difference, except that Add needs one that this process has loaded. The data is
+// copied once, when the attachment gets its first points, or by an Add within a minute of that. Later it could bring
+// back deleted entries, so a program with other data is only replaced if Takeover names it, which discards that data.
+// Nor is it copied into a map that is pinned by name, if other programs use that map and it has been filled.
+//
 // Activate switches exit handlers first, then array entries, then the other points. Last, it detaches the points that
 // the new generation lacks, in reverse order. It refuses an empty slot that would deny, and an entrypoint whose exit
 // handler isn't later in the same list.

@@ -9,9 +9,11 @@ import (
 	"path/filepath"
 	"slices"
 	"strconv"
+	"time"
 
 	"github.com/cilium/ebpf"
 
+	"github.com/cnikit/cnikit/datapath/internal/bpf"
 	"github.com/cnikit/cnikit/datapath/internal/mapstate"
 )
 
@@ -24,15 +26,20 @@ type lateHeir struct {
 	spec       *ebpf.CollectionSpec
 	options    LoadOptions
 	newPins    map[string]string // the pins by name that the loader has created, by their keys in the collection
-	pinnedOnly bool              // the load has inherited the other maps
+	source     string            // the identity of the orphan that the load has inherited from, or ""
+	pinnedOnly bool              // that is the orphan at hand, so only the maps that are pinned by name are left
 }
 
-// newLateHeir returns nil if the generation has no maps, or its predecessors have already met an orphan.
+// startPeriod is how long after the attachment's first point Add still copies an orphan's data, because a caller adds
+// its points in any order. Later, the copy could bring back entries that were deleted meanwhile, so install refuses.
+const startPeriod = time.Minute
+
+// hasPoints reports whether the generation, which may be nil, has hook points.
+func (g *Generation) hasPoints() bool { return g != nil && len(g.records) > 0 }
+
+// newLateHeir returns nil if the attachment already has points.
 func (g *Generation) newLateHeir(spec *ebpf.CollectionSpec, o LoadOptions, missingPins map[string]string) *lateHeir {
-	from := g.inherited.from
-	fromOrphan := from.orphaned()
-	isSettled := from != nil && !fromOrphan && from.heir == nil
-	if len(spec.Maps) == 0 || isSettled {
+	if g.attachment.find(Active).hasPoints() {
 		return nil
 	}
 
@@ -44,26 +51,44 @@ func (g *Generation) newLateHeir(spec *ebpf.CollectionSpec, o LoadOptions, missi
 		}
 	}
 
-	heir.options, heir.pinnedOnly = o, fromOrphan
+	heir.options = o
 	heir.options.Loader = nil
-	if !fromOrphan {
+	if from := g.inherited.from; from.orphaned() {
+		heir.source = from.identity()
+	} else {
 		heir.newPins = missingPins
 	}
 	return heir
 }
 
-// replaceOrphans calls attach, which switches the wanted points to the generation. If an orphan runs at one of them, it
-// copies the orphan's data both before and after that.
+// replaceOrphans calls attach, which switches the wanted points to the generation. If the attachment is just starting
+// and an orphan runs at one of them, it copies the orphan's data both before and after that.
 func (g *Generation) replaceOrphans(wanted records, attach func() error) error {
-	if g.heir == nil {
+	isFirst := !g.attachment.find(Active).hasPoints()
+	if isFirst {
+		g.started = time.Now()
+	}
+
+	isStarting := g.heir != nil && time.Since(g.started) < startPeriod
+	if !isFirst && !isStarting {
 		return attach()
 	}
 
 	orphan := g.attachment.orphanAmong(wanted)
-	if orphan == nil {
+	switch {
+	case orphan == nil || g.inheritedOrphan() != "":
 		return attach()
+	case g.heir != nil:
+		return g.replaceOrphan(orphan, attach)
+	case g.wouldLose(orphan):
+		return errors.New("programs whose pins were lost still run, and this generation cannot get their data: " +
+			"apply the plan again first")
 	}
+	return attach()
+}
 
+func (g *Generation) replaceOrphan(orphan *Generation, attach func() error) error {
+	g.heir.pinnedOnly = g.heir.source == orphan.identity()
 	loaded, err := g.openMaps() // the caller may have closed the collection
 	if err != nil {
 		return err
@@ -80,8 +105,11 @@ func (g *Generation) replaceOrphans(wanted records, attach func() error) error {
 	if err := restorePins(g.heir.newPins, loaded.Maps); err != nil {
 		return err
 	}
-	if err := attach(); err != nil {
+	if err := g.setInheritedOrphan(orphan.identity()); err != nil {
 		return err
+	}
+	if err := attach(); err != nil {
+		return errors.Join(err, g.setInheritedOrphan("")) // the orphan goes on writing, so the next attempt copies again
 	}
 
 	_ = data.catchUp(g) // best effort, as in any activation
@@ -90,7 +118,7 @@ func (g *Generation) replaceOrphans(wanted records, attach func() error) error {
 }
 
 // vacantPins returns the pins by name that lead to a new map instead of the orphan's. The generation's own load may
-// have created such a map, or an earlier one, or another attachment's.
+// have created such a map, or an earlier one, or another attachment's. If others use it and have filled it, it is theirs.
 func (g *Generation) vacantPins(orphan *Generation, loaded map[string]*ebpf.Map) map[string]string {
 	vacant := map[string]string{}
 	for key, m := range g.heir.spec.Maps {
@@ -98,11 +126,25 @@ func (g *Generation) vacantPins(orphan *Generation, loaded map[string]*ebpf.Map)
 		if path == "" || stored.Definition == nil || orphan.manifest.mapKey(stored.ID) != "" {
 			continue
 		}
-		if g.heir.newPins[key] != "" || mapstate.Untouched(loaded[key], *stored.Definition) {
+
+		isNew := g.heir.newPins[key] != "" || mapstate.Untouched(loaded[key], *stored.Definition)
+		if isNew || !g.attachment.othersUse(stored.ID) {
 			vacant[key] = path
 		}
 	}
 	return vacant
+}
+
+// othersUse reports whether a program that is not the attachment's uses a map. It reads all programs in the kernel.
+func (a *Attachment) othersUse(m ebpf.MapID) bool {
+	for id, err := ebpf.ProgramGetNextID(0); err == nil; id, err = ebpf.ProgramGetNextID(id) {
+		if slices.Contains(mapsOf(id), m) {
+			if owner, _ := manifestOf(id); owner.Dir != a.dir {
+				return true
+			}
+		}
+	}
+	return false
 }
 
 // inheritLate takes the steps of a load, and copies the resulting maps into the generation's.
@@ -123,6 +165,7 @@ func (g *Generation) inheritLate(data *inheritedData, loaded map[string]*ebpf.Ma
 		}
 	}
 
+	maps.DeleteFunc(data.maps, func(key string, m *ebpf.Map) bool { return bpf.MapID(m) == g.manifest.Maps[key].ID })
 	merged, err := mapstate.Merge(g.heir.spec, data.maps, loaded)
 	if err != nil {
 		return err
@@ -163,10 +206,10 @@ func (heir *lateHeir) prepare(m manifest, loaded map[string]*ebpf.Map) (*ebpf.Co
 func (g *Generation) refuseOrphan(orphan *Generation, reason error) error {
 	a := g.attachment
 	advice := "call Load again, which starts with them"
-	if g.heir.pinnedOnly {
+	if a.find(Active) != nil {
+		advice = "detach the attachment, remove any pins by name of the new maps, and apply the plan with this point"
+	} else if g.heir.pinnedOnly {
 		advice = "remove the pins by name of the new maps, and load the plan again"
-	} else if a.find(Active) != nil {
-		advice = "detach the attachment, and apply the plan with this point"
 	}
 	errs := []error{
 		fmt.Errorf("programs whose pins were lost still run, and their maps cannot be copied (%w): %s", reason, advice),

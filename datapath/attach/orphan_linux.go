@@ -2,9 +2,16 @@ package attach
 
 import (
 	"encoding/json"
+	"fmt"
+	"io/fs"
+	"os"
 	"reflect"
+	"slices"
 
 	"github.com/cilium/ebpf"
+
+	"github.com/cnikit/cnikit/datapath"
+	"github.com/cnikit/cnikit/datapath/internal/mapstate"
 )
 
 // An orphan is one of the attachment's programs whose pins are out of reach: they were removed and the program has no
@@ -68,19 +75,25 @@ func (a *Attachment) orphanOf(id ebpf.ProgramID) *Generation {
 	return &Generation{attachment: a, manifest: m, orphanID: id}
 }
 
-// manifestOf reads the manifest that is bound to a program, if there is one.
-func manifestOf(id ebpf.ProgramID) (m manifest, found bool) {
+// mapsOf returns the maps of a program, or nil if it cannot be read.
+func mapsOf(id ebpf.ProgramID) []ebpf.MapID {
 	p, err := ebpf.NewProgramFromID(id)
 	if err != nil {
-		return m, false
+		return nil
 	}
 	defer func() { _ = p.Close() }()
 
 	info, err := p.Info()
 	if err != nil {
-		return m, false
+		return nil
 	}
 	ids, _ := info.MapIDs()
+	return ids
+}
+
+// manifestOf reads the manifest that is bound to a program, if there is one.
+func manifestOf(id ebpf.ProgramID) (m manifest, found bool) {
+	ids := mapsOf(id)
 	if len(ids) == 0 {
 		return m, false
 	}
@@ -108,6 +121,11 @@ func (g *Generation) install(p *place) error {
 	}
 
 	if orphan := g.attachment.orphanAt(p.record, g.records); orphan != nil {
+		if p.point.takeover() != orphan.orphanID && g.wouldLose(orphan) {
+			return fmt.Errorf("the program %d, whose pins were lost, still runs here, and its data may be outdated: "+
+				"copy what you need from its maps, and pass its ID as Takeover", orphan.orphanID)
+		}
+
 		point := reflect.New(reflect.TypeOf(p.point)).Elem()
 		point.Set(reflect.ValueOf(p.point))
 		point.FieldByName("Takeover").SetUint(uint64(orphan.orphanID))
@@ -150,6 +168,57 @@ func (a *Attachment) orphanAmong(wanted records) *Generation {
 
 // orphaned reports whether the generation, which may be nil, is an orphan's.
 func (g *Generation) orphaned() bool { return g != nil && g.orphanID != 0 }
+
+// identity is the same for all orphans of one generation: the lowest ID of its programs.
+func (g *Generation) identity() string {
+	var ids []ebpf.ProgramID
+	for _, p := range g.manifest.Programs {
+		ids = append(ids, p.ID)
+	}
+	return fmt.Sprint(slices.Min(append(ids, g.orphanID)))
+}
+
+// inheritedOrphan returns the identity of the orphan whose data the generation or an earlier one has got, or "". g may
+// be nil.
+func (g *Generation) inheritedOrphan() string {
+	if g == nil {
+		return ""
+	}
+	identity, _ := os.Readlink(g.path(inheritedFile))
+	return identity
+}
+
+func (g *Generation) setInheritedOrphan(identity string) error {
+	if err := except(os.Remove(g.path(inheritedFile)), fs.ErrNotExist); err != nil || identity == "" {
+		return err
+	}
+	return os.Symlink(identity, g.path(inheritedFile))
+}
+
+// wouldLose reports whether an orphan may have data that the generation has not got.
+func (g *Generation) wouldLose(orphan *Generation) bool {
+	if len(g.manifest.Maps) == 0 || g.inheritedOrphan() == orphan.identity() {
+		return false
+	}
+
+	for key, stored := range orphan.manifest.Maps {
+		disposable := key == datapath.CountersMap || mapstate.Constant(key) || mapstate.Transient(stored.Type)
+		if disposable || g.manifest.mapKey(stored.ID) != "" {
+			continue
+		}
+
+		old, err := orphan.openOld(key)
+		if err != nil {
+			continue // it was freed along with its pin
+		}
+		untouched := mapstate.Untouched(old.Map, old.Definition)
+		_ = old.Map.Close()
+		if !untouched {
+			return true
+		}
+	}
+	return false
+}
 
 // dropFreedMaps forgets an orphan's maps that were freed along with their pins.
 func (g *Generation) dropFreedMaps() {
