@@ -102,7 +102,8 @@
 //     [TailCall] points. The rule for layouts applies to these maps too, and the rule for timers to pinned ones. If
 //     the active generation doesn't have the map, only fields with equal names are compared.
 //   - If a map's pin by name was lost along with the attachment's pins, or the map had none before, it is inherited by
-//     the rules above, and pinned.
+//     the rules above, and pinned. If only its own pin is missing, it is pinned again, unless it is in Fresh or would
+//     be refused; then it is new.
 //
 // Layouts are compared by BTF: the names, offsets, sizes and signs of fields count, but the names of types don't.
 // Without BTF, only sizes count. LoadOptions.Migrate converts or discards a refused map, once, in Load.

@@ -20,7 +20,7 @@ type LoadOptions struct {
 	// is [ebpf.NewCollectionWithOptions].
 	Loader func(*ebpf.CollectionSpec, ebpf.CollectionOptions) (*ebpf.Collection, error)
 
-	// Fresh names maps of the built collection that are not carried over.
+	// Fresh names maps of the built collection that are not carried over. If a map is pinned by name, remove its pin, too.
 	Fresh []string
 
 	// Migrate has functions for maps of the built collection whose data cannot be kept, for example because the layout
@@ -29,7 +29,8 @@ type LoadOptions struct {
 	// An entry for a map that can be kept has no effect. A PROG_ARRAY can only be discarded.
 	//
 	// The new version of a map that is pinned by name takes over the pin at the activation, and returns it in a rollback.
-	// Other programs keep the old map until they are loaded again.
+	// Other programs keep the old map until they are loaded again. So such a map needs an entry even if it is only resized;
+	// it is then copied if its entries fit.
 	Migrate map[string]func(from, to *ebpf.Map) error
 
 	// FreshIfIncompatible discards the data of all other maps that cannot be kept, unless they are pinned by name. By

@@ -83,12 +83,12 @@ func TestOrphansMapThatIsPinnedByName(t *testing.T) {
 		assert.EqualValues(t, 2, lookup[uint32](t, g.Collection.Maps["rules"], 0))
 	})
 
-	t.Run("is new if only its own pin was removed", func(t *testing.T) {
+	t.Run("is kept if its own pin is lost afterwards", func(t *testing.T) {
 		w, a := orphanedFirewall(t, pinnedFirewall())
 		must(a.ApplyWith(bare(t, pinnedFirewall()), w.points(clsact), pinsIn(w.Root)))(t)
 		require.NoError(t, os.Remove(w.Root+"/rules"))
 
 		must(a.ApplyWith(bare(t, pinnedFirewall()), w.points(clsact), pinsIn(w.Root)))(t)
-		assert.Zero(t, rule(t, w))
+		assert.EqualValues(t, 1, rule(t, w))
 	})
 }

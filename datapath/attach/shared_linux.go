@@ -1,6 +1,7 @@
 package attach
 
 import (
+	"cmp"
 	"errors"
 	"fmt"
 	"io/fs"
@@ -42,7 +43,7 @@ func (o LoadOptions) missingPins(spec *ebpf.CollectionSpec) map[string]string {
 }
 
 // lostPins returns the missing pins whose maps come from the generation, which may be nil. That goes for an orphan, and
-// for a map that had no pin by name. Otherwise, removing a map's pin is the way to ask for a new map.
+// for a map that had no pin by name. For the others, see repin.
 func (g *Generation) lostPins(missing map[string]string) map[string]string {
 	lost := map[string]string{}
 	for key, path := range missing {
@@ -51,6 +52,47 @@ func (g *Generation) lostPins(missing map[string]string) map[string]string {
 		}
 	}
 	return lost
+}
+
+// repin restores the missing pins by name of the generation's maps, and returns options that copy the resized ones. It
+// skips a map that is fresh or that the load would refuse, so the loader creates a new one. g may be nil.
+func (g *Generation) repin(spec *ebpf.CollectionSpec, next manifest, o LoadOptions) (LoadOptions, error) {
+	if g == nil || g.orphaned() {
+		return o, nil
+	}
+
+	migrate := map[string]func(from, to *ebpf.Map) error{}
+	for key, path := range o.missingPins(spec) {
+		if stored, exists := g.manifest.Maps[key]; !exists || stored.Unpinned || slices.Contains(o.Fresh, key) {
+			continue
+		}
+
+		old, err := g.openOld(key)
+		if err != nil {
+			return o, err
+		}
+		if canInherit(old, spec.Maps[key], *next.Maps[key].Definition, o.Migrate[key] != nil) {
+			migrate[key] = nil
+			err = restorePins(map[string]string{key: path}, map[string]*ebpf.Map{key: old.Map})
+		}
+		_ = old.Map.Close()
+		if err != nil {
+			return o, err
+		}
+	}
+
+	maps.Copy(migrate, o.Migrate)
+	o.Migrate = migrate
+	return o, nil
+}
+
+// canInherit reports whether carryPinned would keep, copy or convert a map.
+func canInherit(old mapstate.Old, spec *ebpf.MapSpec, next mapstate.Definition, converted bool) bool {
+	conflicts := old.CheckConflict(spec, next) != nil
+	if conflicts || mapstate.Compatible(spec, old.Map) != nil {
+		return !isRefMap(spec) && (converted || !conflicts)
+	}
+	return mapstate.CheckTimers(old.Definition, next, func(string) bool { return true }) == nil
 }
 
 // followPins adds to the old keys of each object those of the hooks' maps that gain or lose a pin by name. Such a map
@@ -148,13 +190,17 @@ func (data *inheritedData) carryPinned(spec *ebpf.CollectionSpec, next manifest,
 
 	stored := next.Maps[key]
 	misread := data.checkLayout(m, spec.Maps[key], *stored.Definition)
-	fits := misread == nil && mapstate.Compatible(spec.Maps[key], m) == nil
-	if _, named := o.Migrate[key]; fits || !named || isRefMap(spec.Maps[key]) {
+	misfit := cmp.Or(misread, mapstate.Compatible(spec.Maps[key], m))
+	if _, named := o.Migrate[key]; misfit == nil || !named || isRefMap(spec.Maps[key]) {
 		_ = m.Close()
-		if misread != nil {
-			return fmt.Errorf("keep map %q at %s: %w: list it in LoadOptions.Migrate, or remove its pin", key, path, misread)
+		switch {
+		case misfit == nil, misread == nil && o.Loader != nil: // the caller's loader may adapt the sizes
+			return nil
+		case isRefMap(spec.Maps[key]):
+			return fmt.Errorf("keep map %q at %s: %w: remove its pin", key, path, misfit)
 		}
-		return nil // the loader refuses other changes
+		return fmt.Errorf("keep map %q at %s: %w: list it in LoadOptions.Migrate, where nil copies a resized map "+
+			"and discards any other, or remove its pin", key, path, misfit)
 	}
 
 	old := mapstate.Old{Map: m, Definition: mapstate.Observe(m)}

@@ -193,3 +193,57 @@ func TestHandlesLeavePinsByNameAlone(t *testing.T) {
 	use(g.Collection.Programs["p"])
 	assert.FileExists(t, w.Root+"/program")
 }
+
+func TestMapWhosePinByNameIsLost(t *testing.T) {
+	t.Parallel()
+	same, swapped := pinnedStats("packets", "bytes"), pinnedStats("bytes", "packets")
+	larger, array := same.Copy(), same.Copy()
+	larger.Maps["state"].MaxEntries = 8
+	array.Maps["state"].Type = ebpf.Array
+
+	for name, c := range map[string]struct {
+		spec    *ebpf.CollectionSpec
+		options attach.LoadOptions
+		want    [2]uint32
+	}{
+		"is kept":   {spec: same, want: [2]uint32{7, 7000}},
+		"is copied": {spec: larger, want: [2]uint32{7, 7000}},
+		"is migrated": {
+			swapped, attach.LoadOptions{Migrate: migrations{"state": swapFields}}, [2]uint32{7000, 7},
+		},
+		"is new if it is fresh":      {spec: same, options: attach.LoadOptions{Fresh: []string{"state"}}},
+		"is new with another layout": {spec: swapped},
+		"is new with another type":   {spec: array},
+	} {
+		t.Run(name, func(t *testing.T) {
+			w, a := countedStats(t)
+			require.NoError(t, os.Remove(w.Root+"/state"))
+			c.options.Collection = pinsIn(w.Root).Collection
+			m := must(a.ApplyWith(bare(t, c.spec), nil, c.options))(t).Collection.Maps["state"]
+
+			var got [2]uint32
+			if err := m.Lookup(uint32(0), &got); !errors.Is(err, ebpf.ErrKeyNotExist) {
+				require.NoError(t, err)
+			}
+			assert.Equal(t, c.want, got)
+
+			require.NoError(t, m.Put(uint32(0), [2]uint32{1, 2}))
+			assert.Equal(t, [2]uint32{1, 2}, w.pinnedStats(t), "the pin leads to the generation's map")
+		})
+	}
+}
+
+func TestResizedPinnedMapIsRefusedWithAdvice(t *testing.T) {
+	t.Parallel()
+	w, a := countedStats(t)
+	larger, o := pinnedStats("packets", "bytes"), pinsIn(w.Root)
+	larger.Maps["state"].MaxEntries = 8
+
+	err := failure(a.ApplyWith(bare(t, larger), nil, o))
+	require.ErrorIs(t, err, ebpf.ErrMapIncompatible)
+	require.ErrorContains(t, err, "LoadOptions.Migrate")
+
+	o.Migrate = migrations{"state": nil}
+	must(a.ApplyWith(bare(t, larger), nil, o))(t)
+	assert.Equal(t, [2]uint32{7, 7000}, w.pinnedStats(t))
+}
