@@ -152,3 +152,33 @@ func TestOrphanLeavesAloneAPinnedMapThatOthersUse(t *testing.T) {
 	must(a.ApplyWith(plan, w.points(clsact), o))(t)
 	assert.Equal(t, map[uint32]uint64{2: 2}, entriesOf(t, a))
 }
+
+func TestGenerationLoadedEarlierLacksAnOrphansData(t *testing.T) {
+	t.Parallel()
+	w, plan := newWire(t), bare(t, firewall(clsact))
+	a, both := w.open(t, "a"), attach.Points{w.filter(1): "clsact", w.point(clsact): "clsact"}
+	setRule(t, must(a.Apply(plan, both))(t).Collection)
+
+	a = w.losePins(t, a)
+	early := must(a.Load(plan, attach.LoadOptions{}))(t)
+	must(a.Apply(plan, attach.Points{w.filter(1): "clsact"}))(t)
+	require.ErrorContains(t, early.Activate(both), "Takeover")
+	assert.True(t, w.guards(t, clsact))
+}
+
+func TestNewestOrphanPassesOnItsData(t *testing.T) {
+	t.Parallel()
+	w, plan := newWire(t), bare(t, firewall(clsact))
+	a, points := w.open(t, "a"), attach.Points{}
+	for handle := range uint32(8) {
+		points[w.filter(handle+1)] = "clsact"
+	}
+	must(a.Apply(plan, points))(t)
+
+	a = w.losePins(t, a)
+	setRule(t, must(a.Apply(plan, w.points(clsact)))(t).Collection)
+
+	points[w.point(clsact)] = "clsact"
+	must(w.losePins(t, a).Apply(plan, points))(t)
+	assert.True(t, w.guards(t, clsact))
+}

@@ -116,7 +116,7 @@ func manifestOf(id ebpf.ProgramID) (m manifest, found bool) {
 
 // install puts the generation's program in a place. If the point has an orphan, it replaces the orphan by a takeover.
 func (g *Generation) install(p *place) error {
-	if p.owner() != nil {
+	if p.owner() != nil || p.noOrphan {
 		return p.install(g)
 	}
 
@@ -152,18 +152,24 @@ func (a *Attachment) predecessor(points Points) *Generation {
 	return g
 }
 
-// orphanAmong returns the generation of an orphan at one of the points that the active generation lacks, or nil.
-func (a *Attachment) orphanAmong(wanted records) *Generation {
+// orphanAmong returns the generation of the newest orphan at the points that the active generation lacks, or nil.
+func (a *Attachment) orphanAmong(wanted records) (newest *Generation) {
 	for _, r := range wanted {
 		if a.find(Active).has(r.key) {
 			continue
 		}
-		if g := a.orphanAt(r, nil); g != nil {
-			g.dropFreedMaps()
-			return g
+
+		g := a.orphanAt(r, nil)
+		r.noOrphan = g == nil
+		if g != nil && (newest == nil || g.orphanID > newest.orphanID) {
+			newest = g
 		}
 	}
-	return nil
+
+	if newest != nil {
+		newest.dropFreedMaps()
+	}
+	return newest
 }
 
 // orphaned reports whether the generation, which may be nil, is an orphan's.

@@ -21,6 +21,8 @@ type record struct {
 	point   Point
 	program string
 	ahead   []string // for a rollback: the entries of its list up to the program, when the point was released
+
+	noOrphan bool // orphanAmong has found none, so install need not look again; it is not stored
 }
 
 // storedRecord is the JSON of a record. The key is the name of its file.
