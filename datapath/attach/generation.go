@@ -29,8 +29,8 @@ type LoadOptions struct {
 	// An entry for a map that can be kept has no effect. A PROG_ARRAY can only be discarded.
 	//
 	// The new version of a map that is pinned by name takes over the pin at the activation, and returns it in a rollback.
-	// Other programs keep the old map until they are loaded again. So such a map needs an entry even if it is only resized;
-	// it is then copied if its entries fit.
+	// Other programs keep the old map until they are loaded again. So such a map needs an entry even if it is only
+	// resized; it is then copied if its entries fit.
 	Migrate map[string]func(from, to *ebpf.Map) error
 
 	// FreshIfIncompatible discards the data of all other maps that cannot be kept, unless they are pinned by name. By

@@ -118,7 +118,7 @@ func (g *Generation) replaceOrphan(orphan *Generation, attach func() error) erro
 }
 
 // vacantPins returns the pins by name that lead to a new map instead of the orphan's. The generation's own load may
-// have created such a map, or an earlier one, or another attachment's. If others use it and have filled it, it is theirs.
+// have created such a map, or an earlier one, or another attachment's. A filled one that others use is theirs.
 func (g *Generation) vacantPins(orphan *Generation, loaded map[string]*ebpf.Map) map[string]string {
 	vacant := map[string]string{}
 	for key, m := range g.heir.spec.Maps {
