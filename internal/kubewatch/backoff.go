@@ -139,9 +139,14 @@ func (r *requests) awaitServer(ctx context.Context, err error) time.Time {
 	})
 }
 
-// stepAfter returns the step of the back-off that follows a pause, which includes its jitter.
+// stepAfter returns the step of the back-off that follows a pause, which includes its jitter. urgentPause is one
+// of the steps, so that the first 429 of a starting server only doubles the pause of the outage before it.
 func stepAfter(last time.Duration) time.Duration {
-	step := firstPause
+	if last == 0 {
+		return firstPause
+	}
+
+	step := urgentPause
 	for step <= min(last, maxPause) {
 		step *= 2
 	}

@@ -295,7 +295,8 @@ func TestALongOutageDuringAKeptPauseCausesAList(t *testing.T) {
 
 func TestThePausesBetweenProbesDoubleWhateverTheirJitter(t *testing.T) {
 	require.Equal(t, firstPause, stepAfter(0))
-	for step := firstPause; step < maxPause; step *= 2 {
+	require.Equal(t, urgentPause, stepAfter(firstPause))
+	for step := urgentPause; step < maxPause; step *= 2 {
 		require.Equal(t, 2*step, stepAfter(step))
 		require.Equal(t, 2*step, stepAfter(2*step-1))
 	}
