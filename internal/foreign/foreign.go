@@ -32,8 +32,8 @@ func (l Link) isAt(path string) bool {
 	return found && now.Inode == l.Inode && sameLink
 }
 
-// Notes is a directory that names at most one interface for each attachment, such as the one that its last ADD has found
-// in its way. An attachment is any text that identifies one. The empty Notes has none.
+// Notes is a directory that names at most one interface for each attachment, such as the one that its last ADD has
+// found in its way. An attachment is any text that identifies one. The empty Notes has none.
 //
 // A note stays as long as its interface, because DEL may be repeated. Notes are not synced, since no namespace
 // survives a power failure.
