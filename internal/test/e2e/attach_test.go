@@ -99,7 +99,12 @@ func (s *suite) warm(t *testing.T) {
 	for _, n := range s.nodes {
 		await(t, "no pod on "+n.Name(), func() string {
 			there := look(t, n)
-			return strings.Join(append(there.leases, there.results...), " ")
+
+			// The agent removes a port's protections a moment after its DEL.
+			protections := slices.DeleteFunc(there.network, func(line string) bool {
+				return !strings.HasPrefix(line, "nft element bridge cnikit_neighbors_cnikit ports ")
+			})
+			return strings.Join(slices.Concat(there.leases, there.results, protections), " ")
 		})
 	}
 }
