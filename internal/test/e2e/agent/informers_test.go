@@ -28,7 +28,7 @@ func (s *scene) testInformers() {
 	a, b := s.newHost(1), s.newHost(2)
 	for _, h := range []*host{a, b} {
 		h.useToken(s.podToken(h.number))
-		h.start("-advertise", "-node-condition", "-events", "-network-policy-publish")
+		h.start("-advertise", "-node-condition", "-events", "-network-policy", "-network-policy-publish")
 	}
 	a.awaitStatus(well)
 	b.awaitStatus(well)
