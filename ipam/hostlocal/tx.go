@@ -52,7 +52,8 @@ const sharedLock, exclusiveLock = false, true
 func (s *Store) begin(exclusive bool) *tx {
 	t := &tx{store: s, lockedExclusive: exclusive, node: index.Node{Now: time.Now(), Rest: s.Rest()}}
 	if id, began, err := s.boot(); err == nil {
-		t.node.Boot, t.node.Began, t.node.Host = id, began, s.sys.Hostname()
+		t.node.Boot, t.node.Began = id, began
+		t.node.Host = s.sys.Hostname()
 	}
 	return t
 }
