@@ -9,73 +9,39 @@ import (
 	"github.com/cnikit/cnikit/overlay"
 )
 
-// able adds a description and a comparison to a backend.
+// able replaces the description of a backend.
 type able struct {
 	overlay.Backend
-	description  overlay.Description
-	contradicted []string
+	description overlay.Description
 }
 
 func (a able) Describe() overlay.Description { return a.description }
-
-func (a able) Contradicted(context.Context, overlay.Topology) ([]string, error) {
-	return a.contradicted, nil
-}
-
-// embedding hides the further methods of its backend.
-type embedding struct{ overlay.Backend }
-
-// unwrapping has its backend in a field of its own.
-type unwrapping struct {
-	hosts
-	inner overlay.Backend
-}
-
-func unwraps(inner overlay.Backend) overlay.Backend { return &unwrapping{newHosts(), inner} }
-
-func (u *unwrapping) Unwrap() overlay.Backend { return u.inner }
 
 func tunnelAt(port, vni int) overlay.Description {
 	return overlay.Description{Packets: overlay.Packets{Port: port, VNI: vni}}
 }
 
-func TestOnlyUnwrapPassesADescriptionOn(t *testing.T) {
-	inner := able{description: tunnelAt(1, 2)}
-	d, described := overlay.Describe(unwraps(unwraps(inner)))
-	require.True(t, described)
-	require.Equal(t, inner.description, d)
-	for _, b := range []overlay.Backend{newHosts(), embedding{inner}, unwraps(nil)} {
-		_, described = overlay.Describe(b)
-		require.False(t, described, "%T", b)
-	}
+func TestDescribeAcceptsNoBackend(t *testing.T) {
+	d, ok := overlay.Describe(able{description: tunnelAt(1, 2)})
+	require.True(t, ok)
+	require.Equal(t, tunnelAt(1, 2), d)
+
+	d, ok = overlay.Describe(nil)
+	require.False(t, ok)
+	require.Zero(t, d)
 }
 
 func TestAWrappedBackendIsStillCompared(t *testing.T) {
-	for name, wrap := range map[string]func(overlay.Backend) overlay.Backend{
-		"bare":     func(b overlay.Backend) overlay.Backend { return b },
-		"Unwrap":   unwraps,
-		"embedded": func(b overlay.Backend) overlay.Backend { return embedding{b} },
-		"nested": func(b overlay.Backend) overlay.Backend {
-			return &struct{ *embedding }{&embedding{unwraps(embedding{b})}}
-		},
-	} {
-		t.Run(name, func(t *testing.T) {
-			withCache(t, func(t *testing.T, c *cached) {
-				c.wrap = func(b overlay.Backend) overlay.Backend {
-					return wrap(able{Backend: b, contradicted: []string{"b"}})
-				}
-				require.Equal(t, "c", names(c.run()))
-				got, err := overlay.Contradicted(t.Context(), c.wrap(nil), overlay.Topology{})
-				require.NoError(t, err)
-				require.Equal(t, []string{"b"}, got)
-			})
-		})
+	contradictsB := overlay.Description{
+		Contradicted: func(context.Context, overlay.Topology) ([]string, error) { return []string{"b"}, nil },
 	}
-	for _, b := range []overlay.Backend{newHosts(), embedding{}, (*embedding)(nil), struct{ *embedding }{}} {
-		got, err := overlay.Contradicted(t.Context(), b, overlay.Topology{})
-		require.NoError(t, err)
-		require.Nil(t, got)
-	}
+
+	withCache(t, func(t *testing.T, c *cached) {
+		c.wrap = func(b overlay.Backend) overlay.Backend {
+			return struct{ overlay.Backend }{able{Backend: b, description: contradictsB}}
+		}
+		require.Equal(t, "c", names(c.run()))
+	})
 }
 
 func TestATunnelThatContradictsTheBackendIsRefused(t *testing.T) {
@@ -87,14 +53,14 @@ func TestATunnelThatContradictsTheBackendIsRefused(t *testing.T) {
 		{Port: 4789, VNI: 1}:               `Tunnel "port=4789,vni=1": backend hosts has "port=4789,vni=5000"`,
 	} {
 		options := overlay.RunOptions{Cache: overlay.CacheOptions{Tunnel: tunnel}}
-		_, err := overlay.NewAgent(nil, unwraps(able{description: tunnelAt(4789, 5000)}), options)
+		_, err := overlay.NewAgent(nil, able{newHosts(), tunnelAt(4789, 5000)}, options)
 		if want == "" {
 			require.NoError(t, err)
 		} else {
 			require.ErrorContains(t, err, want)
 		}
 		_, err = overlay.NewAgent(nil, newHosts(), options)
-		require.NoError(t, err, "without a description")
+		require.NoError(t, err, "without a tunnel")
 	}
 }
 
@@ -120,7 +86,7 @@ func TestAnAgentHasTheProblemsOfItsBackend(t *testing.T) {
 	noKey := overlay.Problem{Node: "b", Kind: "no-key"}
 	described := overlay.Description{Problems: func() []overlay.Problem { return []overlay.Problem{noKey} }}
 	options := overlay.RunOptions{Tracker: overlay.TrackerOptions{Local: onA}}
-	a, err := overlay.NewAgent(nil, unwraps(able{description: described}), options)
+	a, err := overlay.NewAgent(nil, able{newHosts(), described}, options)
 	require.NoError(t, err)
 	nodes := good()
 	nodes[2].Tunnel = "port=0"

@@ -21,7 +21,7 @@ import (
 // too old, of an unknown version or of another node is reported and ignored, and replaced when the source delivers.
 //
 // The datapath may be newer than the file, for example after a kill or on a full disk.
-// The agent omits the stored nodes that a [ComparingBackend] contradicts, so that their state stays as it is.
+// The agent omits the stored nodes that [Description].Contradicted names, so that their state stays as it is.
 // If the local node is among them, it ignores the file.
 type CacheOptions struct {
 	Path   string        // the cache file, which gets mode 0600; missing directories are created
@@ -97,9 +97,9 @@ func openCache(ctx context.Context, o CacheOptions, t *Tracker, engine *reconcil
 	t.mu.Unlock()
 
 	nodes, err := c.load()
-	if b := findComparer(t.backend); b != nil && nodes != nil {
+	if d, _ := Describe(t.backend); d.Contradicted != nil && nodes != nil {
 		input.rollout, input.previous = c.head.Roll, c.head.Left.From
-		nodes, err = dropContradicted(ctx, b, input, nodes)
+		nodes, err = dropContradicted(ctx, d, input, nodes)
 	}
 	if err != nil {
 		c.report(fmt.Errorf("read stored topology %s: %w; it is ignored, and will be replaced once the node list arrives",
@@ -155,7 +155,7 @@ func (c *cache) load() (map[string][]Node, error) {
 
 // dropContradicted removes the nodes that would change the datapath. It repeats, because a removal may admit the
 // loser of a conflict.
-func dropContradicted(ctx context.Context, b ComparingBackend,
+func dropContradicted(ctx context.Context, d Description,
 	input planInput, nodes map[string][]Node,
 ) (map[string][]Node, error) {
 	trial := NewTracker(nil, TrackerOptions{})
@@ -166,7 +166,7 @@ func dropContradicted(ctx context.Context, b ComparingBackend,
 		trial.Replace(slices.Concat(slices.Collect(maps.Values(nodes))...))
 		t, _ := trial.Topology()
 
-		names, err := b.Contradicted(ctx, t)
+		names, err := d.Contradicted(ctx, t)
 		if err != nil {
 			return nil, err
 		}

@@ -18,8 +18,7 @@
 // An [IncrementalBackend] receives only the changed peers.
 //
 // A node may publish values for the backends of all nodes, such as a public key, as [Node].Data. A backend says what it
-// is in a [Description]. Sources, sinks and backends may be wrapped: [Amend], [Flush], [Describe] and [Contradicted]
-// work with any implementation.
+// is in a [Description]. Sources, sinks and backends may be wrapped; [Amend] and [Flush] work with any sink.
 //
 // The package uses neither the kernel nor Kubernetes. [github.com/cnikit/cnikit/overlay/vxlan] and
 // [github.com/cnikit/cnikit/overlay/wireguard] are ready-made backends, [github.com/cnikit/cnikit/overlay/file] and

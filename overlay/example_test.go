@@ -27,9 +27,10 @@ type hosts struct {
 	routes *reconcile.Table[string, string]
 }
 
-func (h hosts) Name() string                { return "hosts" }
-func (h hosts) Overhead() int               { return 0 }
-func (h hosts) Targets() []reconcile.Target { return []reconcile.Target{h.routes} }
+func (h hosts) Name() string                  { return "hosts" }
+func (h hosts) Describe() overlay.Description { return overlay.Description{} } // no tunnel
+func (h hosts) Overhead() int                 { return 0 }
+func (h hosts) Targets() []reconcile.Target   { return []reconcile.Target{h.routes} }
 
 func (h hosts) SetTopology(t overlay.Topology) error {
 	routes := map[string]string{}
@@ -240,7 +241,7 @@ func (k *keyed) peersWithoutKey() []overlay.Problem {
 }
 
 // A backend describes its packets, the data that it publishes, and the peers that it cannot use.
-func ExampleDescribe() {
+func ExampleDescription() {
 	store := reconciletest.NewFake[string, string](nil)
 	routes := reconcile.NewTable("routes", store, reconcile.TableOptions[string, string]{})
 	backend := &keyed{hosts: hosts{routes}, publicKey: "YQ=="}
@@ -251,7 +252,7 @@ func ExampleDescribe() {
 		{Name: "node-b", UID: "b1", Addresses: []string{"192.0.2.2"}, PodCIDRs: []string{"10.1.2.0/24"}},
 	})
 
-	description, _ := overlay.Describe(backend)
+	description := backend.Describe()
 	fmt.Println(description.Advertise())
 	fmt.Println(description.Problems())
 	// Output:

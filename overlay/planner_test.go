@@ -23,6 +23,8 @@ type follower struct {
 }
 
 func (*follower) Name() string                    { return "follower" }
+func (f *follower) Describe() Description { return Description{} }
+
 func (f *follower) AcceptsChanges(b Backend) bool { return b == f }
 
 func (f *follower) SetTopology(t Topology) error {

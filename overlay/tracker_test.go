@@ -23,9 +23,10 @@ type backend struct {
 
 var _ overlay.Backend = (*backend)(nil)
 
-func (*backend) Name() string                { return "fake" }
-func (*backend) Overhead() int               { return 50 }
-func (*backend) Targets() []reconcile.Target { return nil }
+func (*backend) Name() string                  { return "fake" }
+func (*backend) Describe() overlay.Description { return overlay.Description{} }
+func (*backend) Overhead() int                 { return 50 }
+func (*backend) Targets() []reconcile.Target   { return nil }
 
 func (*backend) Cleanup(context.Context) error { return nil }
 

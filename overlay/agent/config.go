@@ -36,8 +36,8 @@ type Config struct {
 	Network string // -network; default "cnikit". NETWORK in the default paths is this field, even if the flag is set
 	MTU     int    // -mtu: upper limit for the pod MTU, in bytes; default: the MTU that the backend allows
 
-	// Backend writes the data path. It should be an [overlay.DescribedBackend]. The agent adds the rules of Filter, and
-	// closes a backend that is an [io.Closer] when it ends.
+	// Backend writes the data path. The agent adds the rules of Filter, and closes a backend that is an [io.Closer]
+	// when it ends.
 	Backend overlay.Backend
 	// Filter configures masquerading and the protection of the tunnel. The agent sets Network and adds to Inside.
 	Filter filter.Config

@@ -34,7 +34,7 @@ func (o *options) handBackFlag(f *flag.FlagSet) {
 }
 
 func (o *options) flannelConfig() flannel.Config {
-	desc, _ := overlay.Describe(o.Backend)
+	desc := o.Backend.Describe()
 	return flannel.Config{
 		Step: o.flannel, Files: o.files, DeviceKind: desc.DeviceKind, Port: desc.Packets.Port,
 		VNI: desc.Packets.VNI, AcceptForward: !o.Filter.SkipAcceptForward,

@@ -128,8 +128,8 @@ func (o *options) configure(ctx context.Context, f *cli.Flags, checks ...func() 
 		o.cache.Path = o.defaultCache(flagDataDir)
 	}
 
-	desc, described := overlay.Describe(o.Backend)
-	if described && desc.Device == "" && o.Backend.Overhead() == 0 && !o.given("direct") {
+	desc := o.Backend.Describe()
+	if desc.Device == "" && o.Backend.Overhead() == 0 && !o.given("direct") {
 		o.underlay.Direct = "always" // the backend has no tunnel
 	}
 	if o.flannel != "" && desc.TunnelAddresses && desc.Device != "" && !o.given("translate-sources") {
@@ -367,7 +367,7 @@ func (o *options) validateMonitoring() error {
 	}
 	_, badPort := strconv.ParseUint(port, 10, 16)
 
-	switch desc, _ := overlay.Describe(o.Backend); {
+	switch desc := o.Backend.Describe(); {
 	case o.httpAddress != "" && (err != nil || badPort != nil):
 		return cli.Invalid("-http", o.httpAddress, "is not an IP address with a port",
 			"use one such as "+defaultHTTP+", or :9655 for all addresses")

@@ -8,7 +8,6 @@ import (
 
 	"github.com/cnikit/cnikit/cni/bridge"
 	"github.com/cnikit/cnikit/internal/codes"
-	"github.com/cnikit/cnikit/overlay"
 	"github.com/cnikit/cnikit/overlay/agent/internal/conflist"
 	"github.com/cnikit/cnikit/overlay/agent/internal/host"
 	"github.com/cnikit/cnikit/overlay/filter"
@@ -134,7 +133,7 @@ func (o *options) presentKeys() conflist.Keys { return conflist.KeysOf(o.present
 
 // firewallNeedsBridge reports whether the host's firewall admits pods by the name of their bridge, or cannot be read.
 func (o *options) firewallNeedsBridge() bool {
-	tunnel, _ := overlay.Describe(o.Backend)
+	tunnel := o.Backend.Describe()
 	name := cmp.Or(o.presentKeys().Bridge, o.Conflist.Bridge)
 
 	needs, err := filter.NeedsBridge(o.Filter, name, tunnel.Device, conflist.Subnets(o.presentConflist()))

@@ -44,10 +44,11 @@ func TestMain(m *testing.M) {
 	os.Exit(testenv.RunAndReportRaces(m))
 }
 
-// plain is a backend without a description, and without state.
+// plain is a backend with an empty description, and without state.
 type plain struct{ overhead int }
 
 func (plain) Name() string                       { return "plain" }
+func (plain) Describe() overlay.Description      { return overlay.Description{} }
 func (p plain) Overhead() int                    { return p.overhead }
 func (plain) Targets() []reconcile.Target        { return nil }
 func (plain) SetTopology(overlay.Topology) error { return nil }

@@ -157,7 +157,7 @@ const rejoinPatience = 10 * time.Second
 func (a *agent) addTargets(ctx context.Context) (err error) {
 	o := a.opts
 	if a.backend, err = filter.New(o.Backend, o.filterConfig()); err != nil {
-		return o.explainFilter(err)
+		return explainFilter(err)
 	}
 	a.description = a.backend.Describe()
 
@@ -199,17 +199,14 @@ func (a *agent) sourceFilter() []reconcile.Target {
 }
 
 // explainFilter replaces the fix for a tunnel that the filter cannot protect with one that names the flag.
-func (o *options) explainFilter(err error) error {
+func explainFilter(err error) error {
 	var open reconcile.Finding
 	if !errors.As(err, &open) || open.Code != codes.UnprotectedTunnel {
 		return err
 	}
 
-	open.Fix = "set Port to its UDP port"
-	if _, described := overlay.Describe(o.Backend); described {
-		open.Fix = "set its UDP port or IP protocol in Description.Packets"
-	}
-	open.Fix += ", or set -source-filter=false to leave the tunnel open to all hosts and pods"
+	open.Fix = "set its UDP port or IP protocol in Description.Packets, " +
+		"or set -source-filter=false to leave the tunnel open to all hosts and pods"
 	return fmt.Errorf("configure filter: %w", open)
 }
 

@@ -24,7 +24,7 @@ import (
 	"github.com/cnikit/cnikit/reconcile"
 )
 
-func TestABackendWithoutADescription(t *testing.T) {
+func TestABackendWithAnEmptyDescription(t *testing.T) {
 	t.Parallel()
 	n := newTestNode(t)
 	n.Run("sysctl net/ipv4/conf/eth0/forwarding=0")
@@ -39,7 +39,7 @@ func TestABackendWithoutADescription(t *testing.T) {
 	require.Contains(t, r.Reason, "192.0.2.1")
 }
 
-func TestConflictingRoutesOfABackendWithoutWarnings(t *testing.T) {
+func TestConflictingRoutesOfABackendWithoutFindings(t *testing.T) {
 	t.Parallel()
 	n := newTestNode(t)
 	n.Forward()

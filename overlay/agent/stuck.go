@@ -35,12 +35,6 @@ func (n *Node) watchHooks(ctx context.Context, h Hooks) Hooks {
 	h.Problems = watchGetter(inAgent("Problems"), h.Problems)
 	h.Tables = watchGetter(watch("Tables", status.ForRequest), h.Tables)
 
-	h.MinorFindings = watchGetter(inAgent("MinorFindings"), h.MinorFindings)
-	h.Warnings = watchGetter(inAgent("Warnings"), h.Warnings)
-	h.Advisories = watchGetter(inAgent("Advisories"), h.Advisories)
-	h.Blockers = watchGetter(inAgent("Blockers"), h.Blockers)
-	h.Notes = watchGetter(inAgent("Notes"), h.Notes)
-
 	h.Advertise = watchCallback(inAgent("Advertise"), h.Advertise)
 	h.OnRound = watchCallback(inAgent("OnRound"), h.OnRound)
 	h.OnChange = watchCallback(inAgent("OnChange"), h.OnChange)

@@ -1,8 +1,8 @@
 // Package filter adds masquerading to an overlay backend, and lets only other nodes send to its tunnel. Its nftables
 // rules live in a table of their own.
 //
-// [New] adds the rules to a backend. Use the result in place of that backend; it forwards incremental peer changes,
-// comparisons and the description:
+// [New] adds the rules to a backend. Use the result in place of that backend; it forwards incremental peer changes
+// and the description:
 //
 //	tunnel, err := vxlan.New(vxlan.Config{})
 //	…
@@ -46,15 +46,7 @@
 //   - With only an overhead, New returns an error. [Config].SkipSources accepts that such a tunnel is open to all hosts
 //     and pods.
 //
-// For a backend without a description, the first matching rule applies:
-//
-//   - If its name contains "vxlan", it is VXLAN with [Config].Port and VNI, by default 4789 and 5000.
-//   - Unless its name contains "geneve", it is VXLAN if its overhead is 0, 50 or 70, and VNI is set or Port is 0, 4789
-//     or 8472. The same goes for any overhead above 50 if Port is one of those three, and Port or VNI is set.
-//   - If Port is set, every datagram to it belongs to the tunnel.
-//   - Otherwise New fails if the backend has an overhead, unless SkipSources is set.
-//
-// The description's Findings report a guessed VXLAN whose device is missing.
+// New fails for a backend that has an overhead but no Packets, unless [Config].SkipSources is set.
 //
 // The rules also cover the [overlay.Parameters] that nodes advertise, up to five besides this node's. Another port
 // without a VNI is blocked only for packets from pods to node IPs.

@@ -29,10 +29,6 @@ import (
 
 // Config configures a [Backend]. The zero value is a working default.
 type Config struct {
-	// Port and VNI are the UDP port and the VXLAN network identifier of a backend without an [overlay.Description];
-	// the defaults for VXLAN are 4789 and 5000. With a description they must be 0 or equal to its values.
-	Port, VNI int
-
 	// Network is the network name in the aliases of pod links. The table is named "cnikit_overlay_" plus Network.
 	// The default is "cnikit".
 	Network string
@@ -95,8 +91,6 @@ func (c Config) Validate() error {
 		}
 	}
 
-	refuse(c.Port < 0 || c.Port > 65535, "port", c.Port, "not a UDP port; use 1 to 65535")
-	refuse(c.VNI < 0 || c.VNI > 1<<24-1, "vni", c.VNI, "not a VXLAN network identifier; use 1 to 16777215")
 	refuse(len(c.Network) > 200, "network", c.Network, "too long for the name of a table; use up to 200 bytes")
 	refuse(c.Linger < 0, "linger", c.Linger, "negative; use the value of the backend")
 	refuse(c.Tracking < TrackWhenNeeded || c.Tracking > TrackNever, "tracking", c.Tracking,
@@ -126,7 +120,6 @@ type Backend struct {
 	rules   opaque.Table[string, layout]
 	forward opaque.Table[string, forwardState]
 
-	described    overlay.Packets // for a backend without a description
 	tracking     Tracking
 	trackedBy    string // the reason for TrackAlways
 	accepts      bool   // not Config.SkipAcceptForward
@@ -155,11 +148,7 @@ type Backend struct {
 	updating sync.Mutex              // orders the updates of the uplinks
 }
 
-var (
-	_ overlay.IncrementalBackend = (*Backend)(nil)
-	_ overlay.ComparingBackend   = (*Backend)(nil)
-	_ overlay.DescribedBackend   = (*Backend)(nil)
-)
+var _ overlay.IncrementalBackend = (*Backend)(nil)
 
 // New checks the configuration and returns b with the rules. It refuses a tunnel that the rules cannot protect
 // with a [reconcile.Finding] of the code "unprotected-tunnel"; see the package comment. It does no I/O.
@@ -167,11 +156,14 @@ func New(b overlay.Backend, c Config) (*Backend, error) {
 	if err := c.Validate(); err != nil {
 		return nil, fmt.Errorf("configure filter: %w", err)
 	}
+	if b == nil {
+		return nil, errors.New("configure filter: the backend is nil; pass the backend that needs the rules")
+	}
 
 	c = c.withDefaults()
-	d, _ := overlay.Describe(b)
+	d := b.Describe()
 	c.SkipSources = c.SkipSources || d.Authenticated
-	t, err := tunnelOf(b, c)
+	t, err := tunnelOf(b, d, c.SkipSources)
 	if err != nil {
 		return nil, fmt.Errorf("configure filter: %w", err)
 	}
@@ -202,9 +194,6 @@ func New(b overlay.Backend, c Config) (*Backend, error) {
 	f.podRanges = d.PodRanges
 	f.hasConntrack.Store(!c.SkipMasquerade || f.translates) // NAT turns it on
 	f.keeper = nft.NewKeeper(c.NetNS, familyInet, f.config.name())
-	if f.encapsulates() {
-		f.described = t.Packets
-	}
 	f.lacksFIB = sync.OnceValue(lacksFIB)
 	f.tracking, f.trackedBy = t.tracking(c.Tracking)
 	f.accepts = !c.SkipAcceptForward
@@ -402,11 +391,6 @@ func (f *Backend) ChangePeers(c overlay.Change) error {
 	return inner.ChangePeers(c)
 }
 
-// Contradicted implements [overlay.ComparingBackend] with the answer of the wrapped backend, if that can compare.
-func (f *Backend) Contradicted(ctx context.Context, t overlay.Topology) ([]string, error) {
-	return overlay.Contradicted(ctx, f.Backend, t)
-}
-
 // Watch implements [overlay.Backend].
 func (f *Backend) Watch(ctx context.Context, trigger func(...reconcile.Target)) error {
 	f.view.Store(nl.ViewOf(ctx))
@@ -474,7 +458,7 @@ func (f *Backend) open(l layout, do func(*table) error) error {
 	}
 
 	return f.keeper.Do(func(conn *nft.Conn) error {
-		c.noFIB = f.encapsulates() && f.lacksFIB()
+		c.noFIB = f.tunnel.known() && f.lacksFIB()
 		return do(newTable(conn, c))
 	})
 }

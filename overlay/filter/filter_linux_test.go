@@ -454,11 +454,9 @@ func TestPodCIDRsChange(t *testing.T) {
 
 func TestValidate(t *testing.T) {
 	_, err := filter.New(nil, filter.Config{
-		Port: 1 << 16, VNI: -1, Network: strings.Repeat("n", 201), Inside: []string{"a/b"}, KeepSource: []netip.Prefix{{}},
+		Network: strings.Repeat("n", 201), Inside: []string{"a/b"}, KeepSource: []netip.Prefix{{}},
 	})
-	for _, key := range []string{
-		"port=65536: ", "vni=-1: ", "network=nnn", `inside="a/b": `, "keepSource=invalid Prefix: ",
-	} {
+	for _, key := range []string{"network=nnn", `inside="a/b": `, "keepSource=invalid Prefix: "} {
 		require.ErrorContains(t, err, key)
 	}
 }

@@ -62,8 +62,6 @@ func (r *routes) outward(*nodes, linkTest) ([]route, int, error) {
 
 func (r *routes) allLinks(context.Context) ([]link, error) { return nil, errors.ErrUnsupported }
 
-func (r *routes) mayHaveVXLAN(*nl.View, overlay.Packets) bool { return true }
-
 func (r *routes) filtersBridge(string, bool) bool { return false }
 
 func (r *routes) hasStrictRPFilter(string) bool { return false }

@@ -513,7 +513,7 @@ func TestAClosedHostAdmitsThousandsOfNodes(t *testing.T) {
 	s := newGuardedSite(t, filter.Config{})
 	s.mapPorts()
 	s.a.stop()
-	s.a.run(plain{name: "routes"}, filter.Config{})
+	s.a.run(stateless{}, filter.Config{})
 	s.a.both("", "-P INPUT DROP; -P FORWARD DROP")
 	s.outside.IP("address add 198.18.20.2/32 dev lo", "address add 198.18.20.3/32 dev lo",
 		"address add 10.20.1.9/32 dev lo", "address add 10.21.1.9/32 dev lo")

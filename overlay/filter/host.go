@@ -189,7 +189,7 @@ func untracked(p firewall.Packet) firewall.Packet {
 
 // needsTracking evaluates the host's rules for the packets of the tunnel.
 func (f *Backend) needsTracking(cache *firewall.Cache, n *nodes, r *routes) (tunnelNeeds, error) {
-	if len(n.tunneled) == 0 || !f.encapsulates() {
+	if len(n.tunneled) == 0 || !f.tunnel.known() {
 		return tunnelNeeds{}, nil
 	}
 

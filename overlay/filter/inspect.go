@@ -114,7 +114,7 @@ func (f *Backend) Obstacles(podLink, tunnelLink string) ([]Obstacle, error) {
 			hostPorts: nat.HasHostPorts(), tunnelAddresses: f.translatable, translated: f.translates,
 		}
 		all.tunnel = cmp.Or(all.tunnel, f.tunnel.device)
-		if all.tunnel == "" && !f.encapsulates() && f.Overhead() == 0 {
+		if all.tunnel == "" && !f.tunnel.known() && f.Overhead() == 0 {
 			all.tunnel = r.linkTo(n.samples[tunnelPath])
 		}
 		for _, cidr := range n.self.PodCIDRs {
@@ -144,7 +144,7 @@ func (f *Backend) findObstacles(cache *firewall.Cache, all *paths) ([]Obstacle, 
 	all.packets = append(all.packets, all.toNode()...)
 
 	tunnelStart := len(all.packets)
-	if len(all.tunneled) > 0 && f.encapsulates() {
+	if len(all.tunneled) > 0 && f.tunnel.known() {
 		in, out := f.tunnelPackets(all.nodes, all.routes)
 		all.packets = append(all.packets, in, untracked(in), out, untracked(out))
 		if in.Protocol == tunnels.IPv6InIP && hostnet.TunnelAddress(all.self, netip.IPv4Unspecified()).IsValid() {

@@ -26,7 +26,7 @@ func portTaken(by string, port uint16) Obstacle {
 // tunnel packet, and the same packet to another port.
 func (f *Backend) portPackets(n *nodes, r *routes) (pairs []firewall.Packet) {
 	in, _ := f.tunnelPackets(n, r)
-	if len(in.Peers) > 0 && in.DstPort != 0 && f.encapsulates() && f.host.facts().arriving != "" {
+	if len(in.Peers) > 0 && in.DstPort != 0 && f.tunnel.known() && f.host.facts().arriving != "" {
 		pairs = append(pairs, translatable(in, in.DstPort), translatable(in, clientPort+1))
 	}
 
@@ -63,7 +63,7 @@ func redirectingChains(pairs []firewall.Packet, results []firewall.Result) (foun
 // virtualServices returns an obstacle for each IPVS service on a tunnel port. IPVS also takes untracked packets.
 func (f *Backend) virtualServices(self overlay.Peer) (found []Obstacle, _ error) {
 	ports := []int{f.tunnel.secondPort}
-	if f.encapsulates() {
+	if f.tunnel.known() {
 		ports = append(ports, f.tunnel.Port)
 	}
 

@@ -20,7 +20,7 @@ func withAuthenticatedTunnels(t *testing.T, test func(*testing.T, *site)) {
 	only, second := describe(60, vpnPort, 0), describe(60, 4789, 5000)
 	only.description.Authenticated = true
 	second.description.SecondPort = vpnPort
-	for name, b := range map[string]described{"alone": only, "beside VXLAN": second} {
+	for name, b := range map[string]stateless{"alone": only, "beside VXLAN": second} {
 		t.Run(name, func(t *testing.T) { test(t, newSiteOf(t, b, filter.Config{})) })
 	}
 }

@@ -12,7 +12,6 @@ import (
 	"github.com/cnikit/cnikit/cni/netif"
 	"github.com/cnikit/cnikit/internal/inet"
 	"github.com/cnikit/cnikit/internal/kernel/nl"
-	"github.com/cnikit/cnikit/overlay"
 )
 
 // routes reads the routes and addresses of the host during one check.
@@ -84,15 +83,6 @@ func (r *routes) allLinks(ctx context.Context) (all []link, err error) {
 		}})
 	}
 	return all, nil
-}
-
-// mayHaveVXLAN is false only if the host certainly has no VXLAN device for these packets.
-func (r *routes) mayHaveVXLAN(view *nl.View, p overlay.Packets) bool {
-	links, err := view.Links(r.conn)
-	return err != nil || slices.ContainsFunc(links, func(l netlink.Link) bool {
-		device, ok := l.(*netlink.Vxlan)
-		return ok && device.Port == p.Port && (device.VxlanId == p.VNI || device.FlowBased)
-	})
 }
 
 // to looks up the unicast route to an address.

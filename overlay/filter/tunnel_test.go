@@ -13,32 +13,26 @@ import (
 	"github.com/cnikit/cnikit/reconcile"
 )
 
-// plain is a backend without a description and without state.
-type plain struct {
-	name     string
-	overhead int
+// stateless is a backend that only describes itself.
+type stateless struct {
+	overhead    int
+	description overlay.Description
 }
 
-func (p plain) Name() string                     { return p.name }
-func (p plain) Overhead() int                    { return p.overhead }
-func (plain) Targets() []reconcile.Target        { return nil }
-func (plain) SetTopology(overlay.Topology) error { return nil }
-func (plain) Cleanup(context.Context) error      { return nil }
+func (stateless) Name() string                       { return "own" }
+func (s stateless) Describe() overlay.Description    { return s.description }
+func (s stateless) Overhead() int                    { return s.overhead }
+func (stateless) Targets() []reconcile.Target        { return nil }
+func (stateless) SetTopology(overlay.Topology) error { return nil }
+func (stateless) Cleanup(context.Context) error      { return nil }
 
-func (plain) Watch(ctx context.Context, _ func(...reconcile.Target)) error {
+func (stateless) Watch(ctx context.Context, _ func(...reconcile.Target)) error {
 	<-ctx.Done()
 	return nil
 }
 
-type described struct {
-	plain
-	description overlay.Description
-}
-
-func (d described) Describe() overlay.Description { return d.description }
-
-func describe(overhead, port, vni int) described {
-	return described{plain{"own", overhead}, overlay.Description{Packets: overlay.Packets{Port: port, VNI: vni}}}
+func describe(overhead, port, vni int) stateless {
+	return stateless{overhead, overlay.Description{Packets: overlay.Packets{Port: port, VNI: vni}}}
 }
 
 func TestNewProtectsOrRefusesABackend(t *testing.T) {
@@ -46,6 +40,9 @@ func TestNewProtectsOrRefusesABackend(t *testing.T) {
 	require.NoError(t, err)
 	badSecond := describe(50, 4789, 5000)
 	badSecond.description.SecondPort = 65536
+	badDevice := describe(50, 4789, 5000)
+	badDevice.description.Device = "a/b"
+
 	type embedding struct{ overlay.Backend }
 	type config = filter.Config
 	for name, test := range map[string]struct {
@@ -55,30 +52,17 @@ func TestNewProtectsOrRefusesABackend(t *testing.T) {
 		refusal   string
 	}{
 		"VXLAN":              {backend: other, port: 8472, vni: 7},
-		"the same values":    {backend: other, config: config{Port: 8472, VNI: 7}, port: 8472, vni: 7},
-		"another port":       {backend: other, config: config{Port: 4789}, refusal: "port=4789 contradicts port=8472"},
-		"another VNI":        {backend: other, config: config{VNI: 5000}, refusal: "vni=5000 contradicts vni=7"},
+		"wrapped VXLAN":      {backend: embedding{other}, port: 8472, vni: 7},
 		"a port":             {backend: describe(60, 51820, 0), port: 51820},
-		"a VNI for a port":   {backend: describe(60, 51820, 0), config: config{VNI: 1}, refusal: "vni=0"},
 		"a bad second port":  {backend: badSecond, refusal: "secondPort=65536"},
 		"no tunnel":          {backend: describe(0, 0, 0)},
-		"a port for none":    {backend: describe(0, 0, 0), config: config{Port: 1}, refusal: "port=0"},
 		"IPIP":               {backend: describe(20, 0, 0), refusal: "set SkipSources"},
 		"open IPIP":          {backend: describe(20, 0, 0), config: config{SkipSources: true}},
 		"an invalid port":    {backend: describe(28, 1<<16, 0), refusal: "description: port=65536"},
+		"an invalid VNI":     {backend: describe(50, 4789, 1<<24), refusal: "description: vni=16777216"},
+		"an invalid device":  {backend: badDevice, refusal: `description: device="a/b"`},
 		"a VNI without port": {backend: describe(50, 0, 7), refusal: "description: vni=7"},
 		"nil":                {refusal: "the backend is nil"},
-
-		"undescribed, embedded": {backend: embedding{other}, config: config{Port: 8472, VNI: 7}, port: 8472, vni: 7},
-		"undescribed, named":    {backend: plain{"myVXLAN", 54}, config: config{Port: 9}, port: 9, vni: 5000},
-		"undescribed, defaults": {backend: plain{"own", 50}, port: 4789, vni: 5000},
-		"undescribed, VNI":      {backend: plain{"own", 70}, config: config{Port: 9, VNI: 7}, port: 9, vni: 7},
-		"undescribed, margin":   {backend: plain{"own", 100}, config: config{Port: 4789}, port: 4789, vni: 5000},
-		"undescribed, port":     {backend: plain{"own", 50}, config: config{Port: 9}, port: 9},
-		"undescribed, UDP":      {backend: plain{"own", 28}, config: config{Port: 4789, VNI: 5000}, port: 4789},
-		"undescribed, Geneve":   {backend: plain{"geneve", 50}, refusal: "set Port"},
-		"undescribed, no port":  {backend: plain{"own", 60}, refusal: "set Port"},
-		"undescribed, routed":   {backend: plain{"own", 0}},
 	} {
 		t.Run(name, func(t *testing.T) {
 			f, err := filter.New(test.backend, test.config)
@@ -92,8 +76,8 @@ func TestNewProtectsOrRefusesABackend(t *testing.T) {
 	}
 }
 
-func describeProtocol(protocol int) described {
-	return described{plain{"own", 20}, overlay.Description{Packets: overlay.Packets{Protocol: protocol}}}
+func describeProtocol(protocol int) stateless {
+	return stateless{20, overlay.Description{Packets: overlay.Packets{Protocol: protocol}}}
 }
 
 func TestNewChecksTheProtocol(t *testing.T) {
@@ -119,29 +103,25 @@ func TestTheRefusalOfAnOpenTunnelIsAFinding(t *testing.T) {
 	require.Equal(t, "unprotected-tunnel", refusal.Code)
 }
 
-type comparing struct{ described }
-
-func (comparing) Contradicted(context.Context, overlay.Topology) ([]string, error) {
-	return []string{"node"}, nil
-}
-
 func TestTheWrappedBackendKeepsItsAbilities(t *testing.T) {
 	own := reconcile.NewTable[string, string]("own", nil, reconcile.TableOptions[string, string]{})
-	inner := comparing{describe(60, 51820, 0)}
+	inner := describe(60, 51820, 0)
 	inner.description.Device, inner.description.MTU = "wg0", func() int { return 1420 }
 	inner.description.Essential, inner.description.Local = []reconcile.Target{own}, []reconcile.Target{own}
 	inner.description.Findings = func() reconcile.Findings { return reconcile.Findings{{Code: "own"}} }
+	inner.description.Contradicted = func(context.Context, overlay.Topology) ([]string, error) {
+		return []string{"node"}, nil
+	}
 	f, err := filter.New(inner, filter.Config{})
 	require.NoError(t, err)
 
-	d, ok := overlay.Describe(f)
-	require.True(t, ok)
+	d := f.Describe()
 	require.Equal(t, "wg0", d.Device)
 	require.Equal(t, 1420, d.MTU())
 	require.Equal(t, reconcile.Findings{{Code: "own"}}, d.Findings())
 	require.Equal(t, []reconcile.Target{own}, d.Essential)
 	require.ElementsMatch(t, append(f.Targets(), own), d.Local)
-	names, err := f.Contradicted(t.Context(), overlay.Topology{})
+	names, err := d.Contradicted(t.Context(), overlay.Topology{})
 	require.NoError(t, err)
 	require.Equal(t, []string{"node"}, names)
 }

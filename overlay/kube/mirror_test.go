@@ -39,6 +39,8 @@ type owners struct {
 	table *reconcile.Table[string, string]
 }
 
+func (owners) Describe() overlay.Description { return overlay.Description{} }
+
 func (o owners) Targets() []reconcile.Target { return []reconcile.Target{o.table} }
 
 func (o owners) SetTopology(t overlay.Topology) error {

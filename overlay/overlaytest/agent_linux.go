@@ -21,7 +21,6 @@ type agent struct {
 	*namespace
 	backend     overlay.Backend
 	description overlay.Description
-	described   bool
 	engine      *reconcile.Engine
 
 	running, watching *task
@@ -38,7 +37,7 @@ func newAgent(n *node, fresh func(Host) overlay.Backend) *agent {
 	var targets []reconcile.Target
 	a.do(func() {
 		a.backend = fresh(n.host)
-		a.description, a.described = overlay.Describe(a.backend)
+		a.description = a.backend.Describe()
 		targets = a.backend.Targets()
 	})
 	a.Cleanup(a.close)

@@ -51,6 +51,7 @@ func newRouter() *router {
 	return r
 }
 
+func (r *router) Describe() overlay.Description                         { return overlay.Description{} }
 func (r *router) Overhead() int                                         { return 0 }
 func (r *router) Targets() []reconcile.Target                           { return []reconcile.Target{r.Table} }
 func (r *router) Observe(context.Context) (map[hop]bool, error)         { return r.observe() }

@@ -134,6 +134,7 @@ func (b *backend) Describe() overlay.Description {
 	d := b.config.Description
 	d.Local = append(slices.Clip(d.Local), b.sysctls)
 	d.Problems = b.problems
+	d.Contradicted = b.contradicted
 	if b.config.Device == nil {
 		d.Local = append(d.Local, b.routes) // this host may be the one on the wrong link
 		return d

@@ -253,7 +253,7 @@ func TestAnOlderTopologyIsContradicted(t *testing.T) {
 		contradicted := func(stored overlay.Topology) string {
 			var names []string
 			require.NoError(t, h.ns.Do(func() (err error) {
-				names, err = overlay.Contradicted(t.Context(), next, stored)
+				names, err = next.Describe().Contradicted(t.Context(), stored)
 				return err
 			}))
 			return strings.Join(names, " ")
@@ -289,7 +289,7 @@ func TestTheDeviceFollowsTheOwnAddress(t *testing.T) {
 
 func TestALostUnderlayIsAFinding(t *testing.T) {
 	h, b := newHost(t), tunnel(t, 7)
-	d, _ := overlay.Describe(b)
+	d := b.Describe()
 	require.NotNil(t, d.Findings)
 	require.Empty(t, d.Findings(), "before the first topology")
 	engine, _ := h.run(b, member(2))
@@ -427,4 +427,27 @@ func TestATunnelWithTheSameProtocolReplacesTheDirectRoutes(t *testing.T) {
 			assert.Contains(t, h.ip("route"), "10.1.4.0", "another network's route")
 		})
 	}
+}
+
+func TestTheAuthorsStateIsComparedToo(t *testing.T) {
+	config := direct()
+	config.Description.Contradicted = func(context.Context, overlay.Topology) ([]string, error) {
+		return []string{"node3"}, nil
+	}
+	backend, err := routed.New(config)
+	require.NoError(t, err)
+	t.Cleanup(func() { assert.NoError(t, backend.(io.Closer).Close()) })
+
+	h := newHost(t)
+	engine, stop := h.run(gateways(t), member(2), member(3))
+	h.converge(engine)
+	stop()
+
+	moved := member(2)
+	moved.Addresses = member(9).Addresses
+	require.NoError(t, h.ns.Do(func() error {
+		names, err := backend.Describe().Contradicted(t.Context(), topology(moved, member(3)))
+		assert.Equal(t, []string{"node2", "node3"}, names)
+		return err
+	}))
 }

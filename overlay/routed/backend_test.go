@@ -38,7 +38,7 @@ func topology(peers ...overlay.Node) overlay.Topology {
 }
 
 func problems(b overlay.Backend) (all []string) {
-	d, _ := overlay.Describe(b)
+	d := b.Describe()
 	for _, p := range d.Problems() {
 		all = append(all, fmt.Sprint(p.Kind, " ", p.Node, " ", p.Value))
 	}
@@ -180,7 +180,7 @@ func TestAProblemNamesTheFieldTheValueAndTheFix(t *testing.T) {
 		k.spoil(&bad.Peers[1])
 		require.NoError(t, b.SetTopology(bad))
 
-		d, _ := overlay.Describe(b)
+		d := b.Describe()
 		found := d.Problems()
 		require.Len(t, found, 1, k.message)
 		assert.Equal(t, k.kind, found[0].Kind)

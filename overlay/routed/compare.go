@@ -13,8 +13,19 @@ import (
 	"github.com/cnikit/cnikit/reconcile"
 )
 
-// Contradicted implements [overlay.ComparingBackend].
-func (b *backend) Contradicted(ctx context.Context, t overlay.Topology) (names []string, _ error) {
+// contradicted implements [overlay.Description].Contradicted, for the author's state as well as the backend's.
+func (b *backend) contradicted(ctx context.Context, t overlay.Topology) ([]string, error) {
+	names, err := b.compare(ctx, t)
+	if err != nil || b.config.Description.Contradicted == nil {
+		return names, err
+	}
+
+	more, err := b.config.Description.Contradicted(ctx, t)
+	return append(names, more...), err
+}
+
+// compare returns the nodes for which the device, its entries or the routes have other values.
+func (b *backend) compare(ctx context.Context, t overlay.Topology) (names []string, _ error) {
 	has, err := b.observe(ctx)
 	if err != nil {
 		return nil, fmt.Errorf("compare %s: %w", b.Name(), err)

@@ -52,7 +52,8 @@ type Config struct {
 	// Overhead is the number of bytes that the tunnel adds to a packet over IPv4. Over IPv6, the backend adds 20.
 	Overhead int
 	// Description needs Device, DeviceKind and Packets for a tunnel. The backend sets TunnelAddresses, and adds its own
-	// targets, problems and findings. It refuses Encrypted, because it does not drop the packets that miss the device.
+	// targets, problems, findings and contradicted nodes. It refuses Encrypted, because it does not drop the packets
+	// that miss the device.
 	Description overlay.Description
 }
 

@@ -15,8 +15,8 @@
 //     neighbors and, on VXLAN, its permanent forwarding entries for unicast addresses.
 //
 // Watch reports changes by other programs at once, and the engine restores a deleted device with all its entries.
-// The backend works in the network namespace of the thread that first runs it, and is an [io.Closer]. It is also an
-// [overlay.ComparingBackend], so stored nodes don't overwrite newer state while their source is down.
+// The backend works in the network namespace of the thread that first runs it, and is an [io.Closer]. Its
+// description has Contradicted, so stored nodes don't overwrite newer state while their source is down.
 //
 // # A topology without pods
 //

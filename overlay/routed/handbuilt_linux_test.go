@@ -277,7 +277,7 @@ func (r *trial) namedPeers(t overlay.Topology) (names []string) {
 	}
 
 	require.NoError(r, err)
-	d, _ := overlay.Describe(r.backend)
+	d := r.backend.Describe()
 	for _, p := range d.Problems() {
 		names = append(names, p.Node)
 	}

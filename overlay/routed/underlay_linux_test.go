@@ -6,13 +6,12 @@ import (
 	"github.com/stretchr/testify/assert"
 	"github.com/stretchr/testify/require"
 
-	"github.com/cnikit/cnikit/overlay"
 	"github.com/cnikit/cnikit/overlay/routed"
 )
 
 func TestAConfiguredMTU(t *testing.T) {
 	h, b := newHost(t), vxlanWith(t, func(c *routed.Config) { c.MTU = 1400 })
-	d, _ := overlay.Describe(b)
+	d := b.Describe()
 	require.Zero(t, d.MTU(), "before the first topology")
 
 	engine, _ := h.run(b, member(2))
@@ -47,7 +46,7 @@ func TestWithoutIPv6TheMTUMayBeSmall(t *testing.T) {
 	assert.Contains(t, h.ip("link show mynet0"), "mtu 1220")
 	assert.Contains(t, h.ip("route"), "10.1.2.0/24 via 10.1.2.0 dev mynet0")
 
-	d, _ := overlay.Describe(b)
+	d := b.Describe()
 	assert.Equal(t, 1220, d.MTU())
 	assert.Empty(t, d.Findings())
 	assert.Empty(t, d.Problems())
@@ -61,7 +60,7 @@ func TestAnMTUThatIsTooLargeForTheUplinkIsAFinding(t *testing.T) {
 	engine, _ := h.run(b, member(2))
 	h.converge(engine)
 
-	d, _ := overlay.Describe(b)
+	d := b.Describe()
 	found := d.Findings()
 	require.Len(t, found, 1)
 	assert.Equal(t, "mtu-too-large", found[0].Code)

@@ -13,10 +13,8 @@ import (
 	"github.com/cnikit/cnikit/reconcile"
 )
 
-var _ overlay.ComparingBackend = (*Backend)(nil)
-
-// Contradicted implements [overlay.ComparingBackend].
-func (b *Backend) Contradicted(ctx context.Context, t overlay.Topology) (names []string, _ error) {
+// contradicted implements [overlay.Description].Contradicted.
+func (b *Backend) contradicted(ctx context.Context, t overlay.Topology) (names []string, _ error) {
 	has, err := b.observe(ctx)
 	if err != nil {
 		return nil, fmt.Errorf("compare vxlan: %w", err)

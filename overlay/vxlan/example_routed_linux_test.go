@@ -98,7 +98,7 @@ func newExitController(name string, o overlay.RunOptions,
 		return nil, err
 	}
 
-	description, _ := overlay.Describe(backend)
+	description := backend.Describe()
 	exits := reconcile.NewTable("default routes", exitRoutes{}, reconcile.TableOptions[exitKey, netip.Addr]{
 		Phase: 10,                    // after the backend's neighbors
 		After: description.Essential, // the routes vanish with the device

@@ -42,7 +42,7 @@ func TestPodRangesDropPacketsForUnknownPods(t *testing.T) {
 	require.Len(t, found, 1)
 	require.Equal(t, "unguarded-pod-range 192.0.0.0/8", found[0].Code+" "+found[0].Subject)
 
-	contradicted, err := a.backend.Contradicted(t.Context(), topology(a, a, b))
+	contradicted, err := a.backend.Describe().Contradicted(t.Context(), topology(a, a, b))
 	require.NoError(t, err)
 	require.Empty(t, contradicted, "a range is not a larger Pod CIDR")
 

@@ -150,8 +150,7 @@ func (n *node) prepare(c vxlan.Config) {
 	n.T.Cleanup(func() { _ = backend.Close() })
 	n.backend, n.whole = backend, backend
 	if n.filtered {
-		n.whole, err = filter.New(backend,
-			filter.Config{NetNS: c.NetNS, Port: c.Port, VNI: c.VNI, Linger: c.Linger, Inside: []string{"pod"}})
+		n.whole, err = filter.New(backend, filter.Config{NetNS: c.NetNS, Linger: c.Linger, Inside: []string{"pod"}})
 		require.NoError(n.T, err)
 	}
 	n.options.Targets, n.options.Resync = n.whole.Targets(), -1

@@ -94,9 +94,9 @@ func endpointOf(a *net.UDPAddr) netip.AddrPort {
 	return netip.AddrPortFrom(a.AddrPort().Addr().Unmap(), uint16(a.Port))
 }
 
-// Contradicted implements [overlay.ComparingBackend]. A node is contradicted if the device has another key for one of
+// contradicted implements [overlay.Description].Contradicted. A node is contradicted if the device has another key for one of
 // its Pod CIDRs, or other addresses or another endpoint for its key.
-func (b *Backend) Contradicted(ctx context.Context, t overlay.Topology) (names []string, _ error) {
+func (b *Backend) contradicted(ctx context.Context, t overlay.Topology) (names []string, _ error) {
 	addresses, err := b.kernel.stores().addresses.Observe(ctx)
 	has, settingsErr := b.kernel.settings()
 	if err := cmp.Or(err, settingsErr); err != nil {

@@ -29,13 +29,9 @@ type changeover struct {
 	encrypts  bool               // WireGuard sends
 }
 
-var (
-	_ overlay.IncrementalBackend = (*changeover)(nil)
-	_ overlay.ComparingBackend   = (*changeover)(nil)
-	_ overlay.DescribedBackend   = (*changeover)(nil)
-)
+var _ overlay.IncrementalBackend = (*changeover)(nil)
 
-func (c *changeover) sender() overlay.DescribedBackend {
+func (c *changeover) sender() overlay.Backend {
 	if c.encrypts {
 		return c.wireguard
 	}
@@ -80,14 +76,14 @@ func (c *changeover) ChangePeers(change overlay.Change) error {
 	return errors.Join(c.wireguard.ChangePeers(change), c.vxlan.ChangePeers(change))
 }
 
-// Contradicted implements [overlay.ComparingBackend].
-func (c *changeover) Contradicted(ctx context.Context, t overlay.Topology) ([]string, error) {
-	names, err := c.wireguard.Contradicted(ctx, t)
+// contradicted implements [overlay.Description].Contradicted.
+func (c *changeover) contradicted(ctx context.Context, t overlay.Topology) ([]string, error) {
+	names, err := c.wireguard.Describe().Contradicted(ctx, t)
 	if err != nil {
 		return nil, err
 	}
 
-	more, err := c.vxlan.Contradicted(ctx, c.forVXLAN(t))
+	more, err := c.vxlan.Describe().Contradicted(ctx, c.forVXLAN(t))
 	return slices.Compact(slices.Sorted(slices.Values(append(names, more...)))), err
 }
 
@@ -139,7 +135,7 @@ func (c *changeover) Describe() overlay.Description {
 		Essential: sender.Essential,
 		Local:     slices.Concat(sender.Local, receiver.Essential, receiver.Local),
 
-		MTU: mtu, Findings: sender.Findings, ChecksRoutes: sender.ChecksRoutes,
+		MTU: mtu, Findings: sender.Findings, ChecksRoutes: sender.ChecksRoutes, Contradicted: c.contradicted,
 		Problems: func() []overlay.Problem { return slices.Concat(w.Problems(), v.Problems()) },
 
 		Obstacles: func() error { return errors.Join(v.Obstacles(), w.Obstacles()) },

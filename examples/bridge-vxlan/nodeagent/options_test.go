@@ -14,7 +14,6 @@ import (
 	"github.com/stretchr/testify/assert"
 	"github.com/stretchr/testify/require"
 
-	"github.com/cnikit/cnikit/overlay"
 	"github.com/cnikit/cnikit/overlay/agent"
 )
 
@@ -211,7 +210,7 @@ func TestOptionsOfRun(t *testing.T) {
 	})
 	t.Run("numbers are decimal, also with leading zeros", func(t *testing.T) {
 		c := configured(t, "-node", "a", "-vni", "0100", "-port", "08472", "-mtu", "0x5a0")
-		tunnel, _ := overlay.Describe(c.Backend)
+		tunnel := c.Backend.Describe()
 		require.Equal(t, []any{100, 8472, 1440, "cnikit.100"},
 			[]any{tunnel.Packets.VNI, tunnel.Packets.Port, c.MTU, tunnel.Device})
 	})

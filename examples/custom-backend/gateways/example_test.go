@@ -9,7 +9,6 @@ import (
 
 func ExampleNew() {
 	backend := gateways.New()
-	description, described := overlay.Describe(backend)
-	fmt.Println(backend.Name(), backend.Overhead(), described, description.Packets == overlay.Packets{})
-	// Output: gateways 0 true true
+	fmt.Println(backend.Name(), backend.Overhead(), backend.Describe().Packets == overlay.Packets{})
+	// Output: gateways 0 true
 }

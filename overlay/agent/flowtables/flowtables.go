@@ -82,7 +82,7 @@ func (h warningsOnly) Enabled(ctx context.Context, level slog.Level) bool {
 
 func start(n *agent.Node) (agent.Hooks, error) {
 	c := n.Config()
-	backend, _ := overlay.Describe(c.Backend)
+	backend := c.Backend.Describe()
 	log := slog.New(warningsOnly{c.Log.Handler()})
 	keeper, err := flowtable.New(flowtable.Config{Network: c.Network, Backend: backend, Log: log})
 	if err != nil {

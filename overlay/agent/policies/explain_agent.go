@@ -211,7 +211,7 @@ func (l *lookup) sourceIPs(p *corev1.Pod, to policy.End) []netip.Addr {
 	}
 	receiver = cmp.Or(receiver, l.nodes.find(func(s nodeInfo) bool { return s.hasPodAt(to.Address) }).name)
 
-	backend, _ := overlay.Describe(l.node.Config().Backend)
+	backend := l.node.Config().Backend.Describe()
 	if !backend.TunnelAddresses || to.HostNetwork || receiver == "" || receiver == p.Spec.NodeName {
 		return own
 	}
