@@ -8,6 +8,7 @@ require (
 	github.com/containernetworking/cni v1.2.2
 	github.com/fsnotify/fsnotify v1.6.0
 	github.com/go-logr/logr v1.4.2
+	github.com/moby/sys/mountinfo v0.6.2
 	github.com/prometheus/client_golang v1.19.0
 	github.com/spf13/pflag v1.0.10
 	github.com/stretchr/testify v1.11.1

@@ -22,7 +22,7 @@ type follower struct {
 	wholes int
 }
 
-func (*follower) Name() string                    { return "follower" }
+func (*follower) Name() string            { return "follower" }
 func (f *follower) Describe() Description { return Description{} }
 
 func (f *follower) AcceptsChanges(b Backend) bool { return b == f }

@@ -13,6 +13,7 @@ import (
 
 	"golang.org/x/sys/unix"
 
+	"github.com/moby/sys/mountinfo"
 	"github.com/vishvananda/netlink"
 
 	"github.com/cnikit/cnikit/internal/kernel/netns"
@@ -127,23 +128,16 @@ func unmountAll(dir string) error {
 	return nil
 }
 
-// mountPoints lists mounts at a directory and below, in the order of the kernel (proc_pid_mountinfo(5)).
+// mountPoints lists mounts at a directory and below, in the order of the kernel.
 func mountPoints(dir string) ([]string, error) {
-	info, err := os.ReadFile("/proc/self/mountinfo")
+	mounts, err := mountinfo.GetMounts(mountinfo.PrefixFilter(dir))
 	if err != nil {
-		return nil, err
+		return nil, fmt.Errorf("list mounts: %w", err)
 	}
 
-	escapes := strings.NewReplacer(`\040`, " ", `\011`, "\t", `\012`, "\n", `\134`, `\`)
 	var points []string
-	for line := range strings.Lines(string(info)) {
-		fields := strings.Fields(line)
-		if len(fields) < 5 {
-			continue
-		}
-		if point := escapes.Replace(fields[4]); point == dir || strings.HasPrefix(point, dir+"/") {
-			points = append(points, point)
-		}
+	for _, m := range mounts {
+		points = append(points, m.Mountpoint)
 	}
 	return points, nil
 }

@@ -1,11 +1,14 @@
 package orphan
 
 import (
+	"bufio"
 	"context"
 	"fmt"
 	"math/rand/v2"
 	"net/netip"
 	"os"
+	"path/filepath"
+	"strings"
 	"sync"
 	"testing"
 	"time"
@@ -179,4 +182,16 @@ func TestAForbiddenNamespaceIsNotGone(t *testing.T) {
 	assert.Equal(t, Unknown, judge("macvlan", alive))
 	assert.Equal(t, Unknown, judge("bridge", byPath))
 	assert.Equal(t, []State{Orphan}, states(t, host, Network{Name: "pods", Plugin: "bridge"}, attachment("gone", "eth0")))
+}
+
+// The namespace of a running pod may be mounted on a later line.
+func TestAMountTableThatCannotBeParsedFailsTheScan(t *testing.T) {
+	process := t.TempDir()
+	require.NoError(t, os.Mkdir(filepath.Join(process, "ns"), 0o700))
+	require.NoError(t, os.Symlink("mnt:[1]", filepath.Join(process, "ns", "mnt")))
+	table := "2 1 0:1 / / rw - overlay overlay rw,lowerdir=" + strings.Repeat("/layer:", 10_000) + "\n"
+	require.NoError(t, os.WriteFile(filepath.Join(process, "mountinfo"), []byte(table), 0o600))
+
+	s := search{mounts: map[string]bool{}}
+	require.ErrorIs(t, s.scanMounts(process), bufio.ErrTooLong)
 }

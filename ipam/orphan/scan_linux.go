@@ -1,6 +1,7 @@
 package orphan
 
 import (
+	"bytes"
 	"encoding/hex"
 	"errors"
 	"fmt"
@@ -14,6 +15,7 @@ import (
 	"syscall"
 	"time"
 
+	"github.com/moby/sys/mountinfo"
 	"golang.org/x/sys/unix"
 
 	"github.com/cnikit/cnikit/cni/netif"
@@ -279,12 +281,13 @@ func (s *search) scanMounts(process string) error {
 		return err
 	}
 
-	for line := range strings.Lines(string(table)) {
-		f := strings.Fields(line) // ID, parent, device, root, mount point: proc_pid_mountinfo(5)
-		if len(f) < 5 {
-			continue
-		}
-		if err := s.add(f[3], process+"/root"+unescape(f[4])); err != nil && !isGone(err) {
+	// A table that cannot be parsed may hide a namespace, so the search must fail.
+	mounts, err := mountinfo.GetMountsFromReader(bytes.NewReader(table), nil)
+	if err != nil {
+		return fmt.Errorf("read %s/mountinfo: %w", process, err)
+	}
+	for _, m := range mounts {
+		if err := s.add(m.Root, process+"/root"+m.Mountpoint); err != nil && !isGone(err) {
 			return err
 		}
 	}
@@ -328,11 +331,6 @@ func (s *search) add(name, path string) error {
 		}
 	}
 	return nil
-}
-
-// unescape decodes the kernel's escapes of white space and backslashes in a path.
-func unescape(path string) string {
-	return strings.NewReplacer(`\040`, " ", `\011`, "\t", `\012`, "\n", `\134`, `\`).Replace(path)
 }
 
 // isGone reports whether the error means that a process, or one of its files, no longer exists.

@@ -6,9 +6,11 @@ import (
 	"io/fs"
 	"os"
 	"path/filepath"
+	"strconv"
 	"strings"
 	"time"
 
+	"github.com/moby/sys/mountinfo"
 	"golang.org/x/sys/unix"
 
 	"github.com/cnikit/cnikit/internal/nsthread"
@@ -139,11 +141,11 @@ func unmountAll(path string) error {
 func shareDir(dir string) error {
 	return withLock(dir, func(dir string) error {
 		m, err := mountOf(dir)
-		if err != nil || m.shared {
+		if err != nil || strings.Contains(m.Optional, "shared:") {
 			return err
 		}
 
-		if m.point != dir {
+		if m.Mountpoint != dir {
 			if err := unix.Mount(dir, dir, "none", unix.MS_BIND|unix.MS_REC, ""); err != nil {
 				return fmt.Errorf("bind mount %s on itself: %w", dir, err)
 			}
@@ -212,22 +214,13 @@ func withLock(dir string, fn func(dir string) error) error {
 	return fn(dir)
 }
 
-// mount is one mount of /proc/self/mountinfo (proc_pid_mountinfo(5)).
-type mount struct {
-	id, parent string
-	device     string // major:minor
-	root       string // the mounted directory of the file system
-	point      string
-	shared     bool
-}
-
 // mountOf returns the mount that contains path.
-func mountOf(path string) (mount, error) {
+func mountOf(path string) (mountinfo.Info, error) {
 	above, err := mountsAbove(path)
 	if err != nil || len(above) == 0 {
-		return mount{}, err
+		return mountinfo.Info{}, err
 	}
-	return above[0], nil
+	return *above[0], nil
 }
 
 // isSelfBindMount reports whether the mount on dir shows the same directory as dir without the mount.
@@ -238,75 +231,60 @@ func isSelfBindMount(dir string) (bool, error) {
 	}
 
 	top, below := above[0], above[1]
-	rel, err := filepath.Rel(below.point, dir)
+	rel, err := filepath.Rel(below.Mountpoint, dir)
 	if err != nil {
 		return false, nil
 	}
-	return top.point == dir && top.device == below.device && top.root == filepath.Join(below.root, rel), nil
+	sameDevice := top.Major == below.Major && top.Minor == below.Minor
+	return top.Mountpoint == dir && sameDevice && top.Root == filepath.Join(below.Root, rel), nil
 }
 
 // mountsAbove returns the mount that contains path, the mount below it, and so on. The mount
 // points alone are not sufficient: a later mount on a parent directory hides them.
-func mountsAbove(path string) ([]mount, error) {
+func mountsAbove(path string) ([]*mountinfo.Info, error) {
 	id, err := mountID(path)
 	if err != nil {
 		return nil, err
 	}
 
-	table, err := os.ReadFile("/proc/thread-self/mountinfo")
+	table, err := os.Open("/proc/thread-self/mountinfo")
 	if err != nil {
 		return nil, err
 	}
-	mounts := map[string]mount{}
-	for line := range strings.Lines(string(table)) {
-		if m, ok := parseMount(line); ok {
-			mounts[m.id] = m
-		}
+	defer func() { _ = table.Close() }()
+
+	all, err := mountinfo.GetMountsFromReader(table, nil)
+	if err != nil {
+		return nil, fmt.Errorf("read %s: %w", table.Name(), err)
+	}
+	byID := map[int]*mountinfo.Info{}
+	for _, m := range all {
+		byID[m.ID] = m
 	}
 
-	var above []mount
-	for m, ok := mounts[id]; ok && len(above) < len(mounts); m, ok = mounts[m.parent] {
+	var above []*mountinfo.Info
+	for m := byID[id]; m != nil && len(above) < len(byID); m = byID[m.Parent] {
 		above = append(above, m)
 	}
 	return above, nil
 }
 
 // mountID returns the ID of the mount that contains path. It reads fdinfo, because statx(2) would need Linux 5.8.
-func mountID(path string) (string, error) {
+func mountID(path string) (int, error) {
 	fd, err := unix.Open(path, unix.O_PATH|unix.O_CLOEXEC, 0)
 	if err != nil {
-		return "", fmt.Errorf("open %s: %w", path, err)
+		return 0, fmt.Errorf("open %s: %w", path, err)
 	}
 	defer func() { _ = unix.Close(fd) }()
 
 	info, err := os.ReadFile(fmt.Sprintf("/proc/thread-self/fdinfo/%d", fd))
 	if err != nil {
-		return "", err
+		return 0, err
 	}
 	for line := range strings.Lines(string(info)) {
 		if id, ok := strings.CutPrefix(line, "mnt_id:"); ok {
-			return strings.TrimSpace(id), nil
+			return strconv.Atoi(strings.TrimSpace(id))
 		}
 	}
-	return "", fmt.Errorf("the kernel reports no mount of %s", path)
-}
-
-// parseMount parses a line of mountinfo, and reports whether it is well formed.
-func parseMount(line string) (mount, bool) {
-	before, _, ok := strings.Cut(line, " - ")
-	fields := strings.Fields(before)
-	if !ok || len(fields) < 6 {
-		return mount{}, false
-	}
-
-	m := mount{id: fields[0], parent: fields[1], device: fields[2], root: unescape(fields[3]), point: unescape(fields[4])}
-	for _, optional := range fields[6:] {
-		m.shared = m.shared || strings.HasPrefix(optional, "shared:")
-	}
-	return m, true
-}
-
-// unescape decodes the octal escapes of mountinfo.
-func unescape(s string) string {
-	return strings.NewReplacer(`\040`, " ", `\011`, "\t", `\012`, "\n", `\134`, `\`).Replace(s)
+	return 0, fmt.Errorf("the kernel reports no mount of %s", path)
 }

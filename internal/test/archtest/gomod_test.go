@@ -22,6 +22,7 @@ var lowest = map[string]struct{ version, reason string }{
 	"github.com/containernetworking/cni":  {"v1.2.2", "results of version 1.1.0"},
 	"github.com/fsnotify/fsnotify":        {"v1.6.0", "Event.Has"},
 	"github.com/go-logr/logr":             {"v1.4.2", "client-go"},
+	"github.com/moby/sys/mountinfo":       {"v0.6.2", "the oldest that was tried; containerd 1.6 has it"},
 	"github.com/prometheus/client_golang": {"v1.19.0", "the first that does not link golang_protobuf_extensions"},
 	"github.com/spf13/pflag":              {"v1.0.10", "cilium/ebpf"},
 	"k8s.io/klog/v2":                      {"v2.130.1", "client-go"},

@@ -28,7 +28,7 @@ const (
 	netlink = "github.com/vishvananda/netlink"
 
 	lightModules = `github.com/containernetworking/cni/...|github.com/vishvananda/...|golang.org/x/sys/...|` +
-		`github.com/fsnotify/...`
+		`github.com/fsnotify/...|golang.org/x/text/...|github.com/moby/sys/mountinfo`
 	kits        = `(cni/cni|ipam/ipam|overlay/overlay|reconcile/reconcile|datapath/datapath|.*/extension)test/...`
 	testSupport = kits + `|internal/test/...|datapath/internal/(crash|random)|cni/remote/internal/testagent`
 	demos       = `examples/(.*lab|count-and-drop|redirect-packets|trace-verdicts|internal/wire)` // they build namespaces
@@ -47,6 +47,10 @@ var layerRules = []layerRule{
 		name: "libraries are light", from: `(cni|ipam|reconcile|overlay|internal)/...`,
 		except: kubernetes + `|.*/metrics|overlay/(agent|wireguard)/...|internal/test/...`, only: lightModules,
 		why: "an importer inherits our modules, so each large one enters through a package of its own",
+	},
+	{
+		name: "the protocol stands alone", from: `cni`, only: `github.com/containernetworking/cni/...`,
+		why: "every plugin links it",
 	},
 	{
 		name: "plugins start fast",
@@ -159,6 +163,7 @@ func TestEachLayerRuleFindsAFault(t *testing.T) {
 	for i, link := range [][2]string{
 		{"ipam", "internal/kernel/nl"},
 		{"cni/chain", "go.opentelemetry.io/otel"},
+		{"cni", "golang.org/x/text/transform"},
 		{"cni/remote", "net/http"},
 		{"cni/dropin", "cni/kubepod"},
 		{"overlay/agent", "k8s.io/client-go/rest"},

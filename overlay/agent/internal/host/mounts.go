@@ -8,6 +8,8 @@ import (
 	"strconv"
 	"strings"
 
+	"github.com/moby/sys/mountinfo"
+
 	"github.com/cnikit/cnikit/internal/codes"
 	"github.com/cnikit/cnikit/reconcile"
 )
@@ -64,19 +66,12 @@ func (before Mounts) Replaced() error {
 
 func readMounts() Mounts {
 	all := Mounts{}
-	table, _ := os.ReadFile("/proc/self/mountinfo") // after an error, all mounts are unknown
-	for line := range strings.Lines(string(table)) {
-		// A line has six fixed fields, optional tags, a "-", and then the file system type.
-		fields := strings.Fields(line)
-		if end := slices.Index(fields, "-"); end >= 6 && end+1 < len(fields) {
-			propagates := slices.ContainsFunc(fields[6:end], func(tag string) bool {
-				return strings.HasPrefix(tag, "shared:") || strings.HasPrefix(tag, "master:")
-			})
-			ofMount, ofFileSystem := fields[5], fields[len(fields)-1] // options, which start with ro or rw
-			all[fields[0]] = Mount{
-				Kind: fields[end+1], Propagates: propagates, root: fields[3], point: fields[4],
-				readOnlyView: strings.HasPrefix(ofMount, "ro") && strings.HasPrefix(ofFileSystem, "rw"),
-			}
+	table, _ := mountinfo.GetMounts(nil) // after an error, all mounts are unknown
+	for _, m := range table {
+		all[strconv.Itoa(m.ID)] = Mount{
+			Kind: m.FSType, root: m.Root, point: m.Mountpoint,
+			Propagates:   strings.Contains(m.Optional, "shared:") || strings.Contains(m.Optional, "master:"),
+			readOnlyView: strings.HasPrefix(m.Options, "ro") && strings.HasPrefix(m.VFSOptions, "rw"),
 		}
 	}
 	return all
