@@ -199,7 +199,7 @@ func readLibcni(path string) (*record, error) {
 	}
 
 	var f libcniRecord
-	switch err := document.Unmarshal(data, &f); {
+	switch err := json.Unmarshal(data, &f); {
 	case err != nil:
 		return nil, fmt.Errorf("%w: %s: %w", ErrDamaged, path, err)
 	case f.Kind == "":

@@ -75,7 +75,7 @@ func TestParseRefuses(t *testing.T) {
 			`{"name":"n","disablegc":true,` + plugins + `}`,
 			`disablegc=true: is not a key of a network configuration; spell it disableGC`,
 		},
-		"UTF-16": {"\xff\xfe{\x00", "the text is UTF-16; save it as UTF-8"},
+		"UTF-16": {"\xff\xfe{\x00", "line 1, column 1: the text is not UTF-8; save it as UTF-8"},
 		"a comma too many": {
 			"{\n  \"name\": \"n\",\n}",
 			"line 3, column 1: invalid character '}' looking for beginning of object key string; remove the comma before it",
@@ -296,7 +296,7 @@ func TestLoad(t *testing.T) {
 		assert.Equal(t, []string{"p"}, types(l))
 		_, err = LoadNetwork(dir, "big")
 		require.ErrorContains(t, err, "10.conflist: is larger than 1 MiB, the limit for such a file")
-		require.ErrorContains(t, err, "20.conflist: the text is UTF-16; save it as UTF-8")
+		require.ErrorContains(t, err, "20.conflist: line 1, column 1: the text is not UTF-8; save it as UTF-8")
 	})
 	t.Run("network/a single plugin", func(t *testing.T) {
 		dir := writeFiles(t, map[string]string{"10.conf": `{"name":"b","type":"single"}`})

@@ -40,7 +40,7 @@ func (in *installer) render(config string) (ordered.Object, error) {
 
 	// libcni rejects the whole network if a standard key, such as dns, has another JSON type.
 	var standard types.NetConf
-	if err := document.Unmarshal(text, &standard); err != nil {
+	if err := json.Unmarshal(text, &standard); err != nil {
 		return nil, err
 	}
 	if standard.Type != "" && standard.Type != in.name {

@@ -16,7 +16,6 @@ import (
 	"github.com/cnikit/cnikit/cni/chain"
 	"github.com/cnikit/cnikit/internal/codes"
 	"github.com/cnikit/cnikit/internal/disk"
-	"github.com/cnikit/cnikit/internal/document"
 	"github.com/cnikit/cnikit/internal/ordered"
 	"github.com/cnikit/cnikit/reconcile"
 )
@@ -188,7 +187,7 @@ func askVersions(ctx context.Context, builtin cni.Builtin, dir, plugin string) (
 	var answer struct {
 		SupportedVersions []string `json:"supportedVersions"`
 	}
-	if err := document.Unmarshal(out, &answer); err != nil {
+	if err := json.Unmarshal(out, &answer); err != nil {
 		return nil, err
 	}
 	if len(answer.SupportedVersions) == 0 {

@@ -9,7 +9,6 @@ import (
 
 	"github.com/cnikit/cnikit/cni"
 	"github.com/cnikit/cnikit/cni/remote/internal/wire"
-	"github.com/cnikit/cnikit/internal/document"
 	"github.com/cnikit/cnikit/internal/ordered"
 )
 
@@ -121,7 +120,7 @@ func (w withMTU) Handle(ctx context.Context, inv cni.Invocation) ([]byte, error)
 	}
 
 	var node wire.NodeFacts
-	if err := document.Unmarshal(out, &node); err != nil {
+	if err := json.Unmarshal(out, &node); err != nil {
 		return nil, cni.Errorf(cni.CodeDecode, "read the MTU of the node agent: %w", err)
 	}
 	if node.MTU != 0 {

@@ -19,7 +19,6 @@ import (
 	"github.com/cnikit/cnikit/datapath"
 	"github.com/cnikit/cnikit/datapath/extension/internal/wire"
 	"github.com/cnikit/cnikit/datapath/internal/bpf"
-	"github.com/cnikit/cnikit/internal/document"
 )
 
 // The names below Options.Root. docs/reference/datapath-formats.md describes the format.
@@ -396,7 +395,7 @@ func readRecord(path string, value any) error {
 	r := record{Value: value}
 	text, err := bpf.ReadBlob(path)
 	if err == nil {
-		err = document.Unmarshal(text, &r)
+		err = json.Unmarshal(text, &r)
 	}
 	if err == nil && r.Version != recordVersion {
 		err = fmt.Errorf("the record has format %d, not %d: use the version that wrote it", r.Version, recordVersion)

@@ -53,11 +53,9 @@ func ReadFile(path string, limit int64) ([]byte, error) {
 // An error has line, column and reason; Parse then returns the text without the mark.
 func Parse(data []byte) (json.RawMessage, error) {
 	text := bytes.TrimPrefix(data, []byte(byteOrderMark))
-	switch start := text[:min(2, len(text))]; {
+	switch {
 	case len(bytes.TrimSpace(text)) == 0:
 		return text, errors.New("the text is empty")
-	case bytes.IndexByte(start, 0) >= 0, string(start) == "\xff\xfe", string(start) == "\xfe\xff":
-		return text, errors.New("the text is UTF-16; save it as UTF-8")
 	case !utf8.Valid(text):
 		valid := 0
 		for r, size := utf8.DecodeRune(text); r != utf8.RuneError || size != 1; r, size = utf8.DecodeRune(text[valid:]) {
@@ -67,10 +65,13 @@ func Parse(data []byte) (json.RawMessage, error) {
 	}
 
 	var value json.RawMessage
-	err := Unmarshal(text, &value)
+	err := json.Unmarshal(text, &value)
 	var syntax *json.SyntaxError
 	if errors.As(err, &syntax) {
-		at := faultAt(text, syntax)
+		// The offset lies behind the character's first byte, or from Go 1.27 on behind its last.
+		read := text[:min(int(syntax.Offset), len(text))]
+		_, size := utf8.DecodeLastRune(read)
+		at := len(read) - size
 		return text, &SyntaxError{PlaceOf(text, at), fmt.Errorf("%w%s", err, hint(text, at))}
 	}
 	return value, err
@@ -78,14 +79,15 @@ func Parse(data []byte) (json.RawMessage, error) {
 
 // hint returns the fix for a frequent mistake, given the position of the first invalid byte.
 func hint(text []byte, at int) string {
-	r, _ := utf8.DecodeRune(text[at:])
-	switch {
-	case strings.ContainsRune("]}", r) && bytes.HasSuffix(bytes.TrimSpace(text[:at]), []byte(",")):
-		return "; remove the comma before it"
-	case strings.ContainsRune("/#", r):
+	switch text[at] {
+	case ']', '}':
+		if bytes.HasSuffix(bytes.TrimSpace(text[:at]), []byte(",")) {
+			return "; remove the comma before it"
+		}
+	case '/', '#':
 		return "; JSON has no comments"
-	case strings.ContainsRune("'´“”„‘’‚«»", r):
-		return `; use " instead of the quote ` + string(r)
+	case '\'':
+		return `; use " instead of the quote '`
 	}
 	return ""
 }

@@ -22,9 +22,9 @@ func TestParse(t *testing.T) {
 	for text, want := range map[string]string{
 		"":                       "the text is empty",
 		"\ufeff\n":               "the text is empty",
-		"\xff\xfe{\x00}\x00":     "the text is UTF-16; save it as UTF-8",
-		"\xfe\xff\x00{\x00}":     "the text is UTF-16; save it as UTF-8",
-		"{\x00}\x00":             "the text is UTF-16; save it as UTF-8",
+		"\xff\xfe{\x00}\x00":     "line 1, column 1: the text is not UTF-8; save it as UTF-8",
+		"\xfe\xff\x00{\x00}":     "line 1, column 1: the text is not UTF-8; save it as UTF-8",
+		"{\x00}\x00":             "line 1, column 2: invalid character '\\x00' looking for beginning of object key string",
 		"{\n\"gr\xf6\xdfe\": 1}": "line 2, column 4: the text is not UTF-8; save it as UTF-8",
 		"{\n  \"größe\": 1,\r\n}": "line 3, column 1: invalid character '}' looking for beginning of object key string; " +
 			"remove the comma before it",
@@ -35,8 +35,7 @@ func TestParse(t *testing.T) {
 			"JSON has no comments",
 		"# pods\n{}": "line 1, column 1: invalid character '#' looking for beginning of value; " +
 			"JSON has no comments",
-		`{“a”: 1}`: "line 1, column 2: … looking for beginning of object key string; " +
-			`use " instead of the quote “`,
+		`{“a”: 1}`: "line 1, column 2: … looking for beginning of object key string",
 		`{'a': 1}`: "line 1, column 2: invalid character '\\'' looking for beginning of object key " +
 			`string; use " instead of the quote '`,
 		"{\"a\": 1\n\"b\": 2}":          "line 2, column 1: invalid character '\"' after object key:value pair",

@@ -11,6 +11,7 @@ import (
 
 	"github.com/stretchr/testify/assert"
 	"github.com/stretchr/testify/require"
+	"golang.org/x/text/encoding/unicode"
 
 	"github.com/cnikit/cnikit/cni"
 	"github.com/cnikit/cnikit/internal/test/plugintest"
@@ -499,4 +500,39 @@ sortlist 130.155.160.0
 	require.NoError(t, os.Truncate(path, 1<<20+1))
 	_, err = readResolvConf(path)
 	assert.Error(t, err)
+}
+
+func TestAResolvConfGivesItsSettingsOrAnError(t *testing.T) {
+	const text = "# Büro\r\nnameserver 10.0.0.53\r\nsearch a.example\r\n"
+	encode := func(order unicode.Endianness, mark unicode.BOMPolicy) string {
+		encoded, err := unicode.UTF16(order, mark).NewEncoder().String(strings.ReplaceAll(text, "ü", "ue"))
+		require.NoError(t, err)
+		return encoded
+	}
+
+	for name, c := range map[string]struct{ content, refusal string }{
+		"UTF-8":              {content: text},
+		"UTF-8 with a mark":  {content: "\ufeff" + text},
+		"UTF-16LE":           {content: encode(unicode.LittleEndian, unicode.UseBOM)},
+		"UTF-16BE":           {content: encode(unicode.BigEndian, unicode.UseBOM)},
+		"UTF-16 and no mark": {encode(unicode.LittleEndian, unicode.IgnoreBOM), "save it as UTF-8"},
+		"Latin-1":            {strings.ReplaceAll(text, "ü", "\xfc"), "line 1, column 4: the text is not UTF-8"},
+	} {
+		t.Run(name, func(t *testing.T) {
+			n := newNetwork(t)
+			path := filepath.Join(t.TempDir(), "resolv.conf")
+			require.NoError(t, os.WriteFile(path, []byte(c.content), 0o600))
+
+			out, err := n.call(t, cni.CommandAdd, "a", n.config(dualStack+`,"resolvConf":"`+path+`"`))
+			if c.refusal != "" {
+				require.ErrorContains(t, err, "ipam.resolvConf")
+				require.ErrorContains(t, err, c.refusal)
+				require.Empty(t, n.leases(t))
+				return
+			}
+
+			require.NoError(t, err)
+			require.Contains(t, string(out), `"dns":{"nameservers":["10.0.0.53"],"search":["a.example"]}`)
+		})
+	}
 }

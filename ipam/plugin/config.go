@@ -12,6 +12,7 @@ import (
 
 	"github.com/cnikit/cnikit/cni"
 	"github.com/cnikit/cnikit/internal/document"
+	"github.com/cnikit/cnikit/internal/textfile"
 	"github.com/cnikit/cnikit/ipam"
 	"github.com/cnikit/cnikit/ipam/hostlocal"
 )
@@ -281,8 +282,21 @@ func (p *setParser) locate(err error, set, i int) error {
 // host-local, it joins all search and options lines, although the resolver uses only the last
 // one.
 func readResolvConf(path string) (dns cni.DNS, _ error) {
-	text, err := document.ReadFile(path, 1<<20)
-	for line := range strings.Lines(strings.TrimPrefix(string(text), "\ufeff")) {
+	data, err := document.ReadFile(path, 1<<20)
+	if err != nil {
+		return dns, err
+	}
+	text, err := textfile.Decode(data)
+	if err != nil {
+		return dns, err
+	}
+
+	for line := range strings.Lines(string(text)) {
+		// Unknown keywords are ignored, so such a file would otherwise pass for one without settings.
+		if strings.ContainsRune(line, 0) {
+			return dns, errors.New("the text has a NUL byte; save it as UTF-8")
+		}
+
 		words := strings.Fields(line)
 		if len(words) < 2 {
 			continue
@@ -298,5 +312,5 @@ func readResolvConf(path string) (dns cni.DNS, _ error) {
 			dns.Options = append(dns.Options, values...)
 		}
 	}
-	return dns, err
+	return dns, nil
 }

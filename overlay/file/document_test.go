@@ -249,3 +249,20 @@ func TestWrite(t *testing.T) {
 		w.requireNames("a b")
 	})
 }
+
+func TestTheFieldTunnelReachesThePeer(t *testing.T) {
+	nodes, bad, err := parse([]byte(`{"version":1,"nodes":[{"name":"b","uid":"b","podCIDRs":["10.1.0.0/24"],"addresses":["2001:db8::2"],"tunnel":"vni=7"}]}`))
+	require.NoError(t, err)
+	require.Empty(t, bad)
+	require.Equal(t, overlay.Parameters{VNI: 7}, overlay.Plan(nodes, overlay.Local{}, overlay.Policy{}).Peers[0].Tunnel)
+}
+
+func TestTheFieldMACReachesThePeer(t *testing.T) {
+	nodes, bad, err := parse([]byte(`{"version":1,"nodes":[{"name":"b","uid":"b","podCIDRs":["10.1.0.0/24"],` +
+		`"addresses":["192.0.2.2"],"mac":"0a:77:00:00:00:02"}]}`))
+	require.NoError(t, err)
+	require.Empty(t, bad)
+
+	peer := overlay.Plan(nodes, overlay.Local{}, overlay.Policy{}).Peers[0]
+	require.Equal(t, overlay.MAC{0x0a, 0x77, 0, 0, 0, 2}, peer.MAC)
+}

@@ -15,6 +15,7 @@ import (
 	"time"
 
 	"github.com/cnikit/cnikit/internal/document"
+	"github.com/cnikit/cnikit/internal/textfile"
 	"github.com/cnikit/cnikit/internal/wait"
 	"github.com/cnikit/cnikit/internal/watch"
 	"github.com/cnikit/cnikit/overlay"
@@ -59,7 +60,7 @@ func New(path string, o Options) *Source {
 func (s *Source) Look() { wait.Notify(s.asked) }
 
 // Run implements [overlay.Source]. It delivers the whole file by Replace at the start and after each change of its
-// content. An [overlay.IncrementalSink] gets only the changed entries, with the same result.
+// content.
 //
 // A file that is missing, truncated, invalid or of an unknown version is reported, and the delivered nodes stay.
 // If the file is missing at the start, Run delivers nodes as soon as it exists. An invalid entry is reported by its
@@ -99,7 +100,6 @@ type run struct {
 	sink     overlay.Sink
 	content  []byte         // last delivered
 	nodes    []overlay.Node // likewise
-	layout   *layout        // of content; may be nil
 	bad      error          // invalid entries of content
 	reported string         // the last error
 }
@@ -131,8 +131,6 @@ func (r *run) read() (fresh bool, err error) {
 		return false, fmt.Errorf("read topology: %w; %s", err, r.describeFallback())
 	case r.content != nil && bytes.Equal(data, r.content):
 		return false, r.bad
-	case r.amend(data):
-		return false, nil
 	}
 
 	nodes, bad, err := parse(data, r.nodes...)
@@ -143,43 +141,27 @@ func (r *run) read() (fresh bool, err error) {
 	r.content = data
 	r.nodes = r.keepLastValid(nodes, bad)
 	r.bad = joinErrors(bad)
-	if r.bad == nil {
-		r.layout = newLayout(data, nodes)
-	}
 	return true, r.bad
-}
-
-// amend delivers the changed entries of a new file, and reports false if the whole file has to be parsed.
-func (r *run) amend(data []byte) bool {
-	if r.layout == nil {
-		return false
-	}
-	e, ok := r.layout.findEdit(r.content, data, r.nodes)
-	if !ok {
-		r.layout = nil
-		return false
-	}
-
-	var replaced []string
-	for _, n := range r.nodes[e.first:e.end] {
-		replaced = append(replaced, n.Name)
-	}
-
-	r.content = data
-	r.nodes = slices.Replace(r.nodes, e.first, e.end, e.nodes...)
-	overlay.Amend(r.sink, e.nodes, replaced, func() []overlay.Node { return slices.Clone(r.nodes) })
-	return true
 }
 
 // maxTopology is the maximum size of the file in bytes: 100,000 nodes need half of it.
 const maxTopology = 64 << 20
 
-// readFile refuses a pipe, which could be read only once.
+// readFile returns the text of the file. It refuses a pipe, which could be read only once.
 func readFile(path string) ([]byte, error) {
 	if info, err := os.Stat(path); err == nil && !info.Mode().IsRegular() {
 		return nil, fmt.Errorf("%s is not a regular file; replace it with one", path)
 	}
-	return document.ReadFile(path, maxTopology)
+
+	data, err := document.ReadFile(path, maxTopology)
+	if err != nil {
+		return nil, err
+	}
+	text, err := textfile.Decode(data)
+	if err != nil {
+		return nil, fmt.Errorf("%s: %w", path, err)
+	}
+	return text, nil
 }
 
 // keepLastValid adds to nodes the last valid state of each node whose entry is now invalid.

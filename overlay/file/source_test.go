@@ -12,6 +12,7 @@ import (
 	"time"
 
 	"github.com/stretchr/testify/require"
+	"golang.org/x/text/encoding/unicode"
 
 	"github.com/cnikit/cnikit/overlay"
 )
@@ -96,6 +97,16 @@ func TestSource(t *testing.T) {
 		return w
 	}
 	t.Run("start/delivers the file", func(t *testing.T) { start(t, "a", "b") })
+	t.Run("start/reads UTF-16", func(t *testing.T) {
+		data, err := encode(nodes("a", "b"))
+		require.NoError(t, err)
+		data, err = unicode.UTF16(unicode.LittleEndian, unicode.UseBOM).NewEncoder().Bytes(data)
+		require.NoError(t, err)
+
+		path := filepath.Join(t.TempDir(), "topology.json")
+		require.NoError(t, os.WriteFile(path, data, 0o600))
+		follow(t, path).requireNames("a b")
+	})
 	t.Run("write/delivers the new file, once", func(t *testing.T) {
 		w := start(t, "a")
 		for _, names := range []string{"a b", "b", ""} {

@@ -14,7 +14,6 @@ import (
 	"github.com/cnikit/cnikit/cni"
 	"github.com/cnikit/cnikit/cni/netif"
 	"github.com/cnikit/cnikit/internal/advice"
-	"github.com/cnikit/cnikit/internal/document"
 )
 
 const (
@@ -111,7 +110,7 @@ func (r *report) load(file string) error {
 		return fmt.Errorf("the node agent's report cannot be read: %w; check that the agent writes to that path", err)
 	}
 
-	if err := document.Unmarshal(data, r); err != nil {
+	if err := json.Unmarshal(data, r); err != nil {
 		return malformedReportError(file, err.Error())
 	}
 

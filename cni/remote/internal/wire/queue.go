@@ -2,6 +2,7 @@ package wire
 
 import (
 	"context"
+	"encoding/json"
 	"errors"
 	"fmt"
 	"os"
@@ -10,7 +11,6 @@ import (
 
 	"github.com/cnikit/cnikit/cni"
 	"github.com/cnikit/cnikit/internal/disk"
-	"github.com/cnikit/cnikit/internal/document"
 	"github.com/cnikit/cnikit/internal/flock"
 	"github.com/cnikit/cnikit/internal/ordered"
 )
@@ -138,7 +138,7 @@ func ReadEntry(file string) (Entry, error) {
 	}
 
 	var s stored
-	if err := document.Unmarshal(content, &s); err != nil {
+	if err := json.Unmarshal(content, &s); err != nil {
 		return Entry{}, fmt.Errorf("%s %w: %w", file, ErrDamaged, err)
 	}
 	r, err := ParseRequest(s.Target, []byte(s.Config))

@@ -14,13 +14,12 @@ import (
 	"slices"
 	"strings"
 
-	"golang.org/x/text/encoding/unicode"
-	"golang.org/x/text/transform"
 	kjson "k8s.io/apimachinery/pkg/util/json"
 	"k8s.io/apimachinery/pkg/util/yaml"
 	goyaml "sigs.k8s.io/yaml/goyaml.v2"
 
 	"github.com/cnikit/cnikit/internal/document"
+	"github.com/cnikit/cnikit/internal/textfile"
 )
 
 const (
@@ -89,17 +88,14 @@ func (r *reader) readDirectory(root string) error {
 
 	for _, entry := range entries {
 		path := filepath.Join(root, entry.Name())
-		extension := filepath.Ext(entry.Name())
+		extension := strings.ToLower(filepath.Ext(entry.Name()))
 		switch target, err := os.Stat(path); {
 		case strings.HasPrefix(entry.Name(), "."):
 		case entry.IsDir():
 			r.fail(r.readDirectory(path))
 		case err == nil && target.IsDir():
 			r.warn("%s: is a link to a directory, and is skipped; pass it with its own -f", path)
-		case slices.Contains([]string{".yaml", ".yml", ".json"}, strings.ToLower(extension)):
-			if extension != strings.ToLower(extension) {
-				r.warn("%s: kubectl skips this file in a directory; write %s in lower case", path, extension)
-			}
+		case slices.Contains([]string{".yaml", ".yml", ".json"}, extension):
 			r.fail(r.readPath(path))
 		}
 	}
@@ -121,28 +117,31 @@ func errTooLarge(name string) error {
 		"select fewer objects, such as the two pods instead of all", name, maxInput>>20)
 }
 
-// readStream decodes the text as kubectl does. An empty pipe means that the command before it has failed.
+// readStream reads one file. An empty pipe means that the command before it has failed.
 func (r *reader) readStream(name string, in io.Reader, pipe bool) error {
 	r.files++
 	if r.size > maxInput {
 		return nil // an earlier file has the error
 	}
 
-	decoded := transform.NewReader(in, unicode.BOMOverride(unicode.UTF8.NewDecoder()))
-	data, err := io.ReadAll(io.LimitReader(decoded, maxInput-r.size+1))
+	data, err := io.ReadAll(io.LimitReader(in, maxInput-r.size+1))
 	r.size += int64(len(data))
 	switch {
 	case err != nil:
 		return fmt.Errorf("read %s: %w", name, err)
 	case r.size > maxInput:
 		return errTooLarge(name)
-	case pipe && len(bytes.TrimSpace(data)) == 0:
-		return fmt.Errorf("read %s: is empty; check the command that writes the manifests", name)
-	case bytes.IndexByte(data, 0) >= 0:
-		return fmt.Errorf("%s: is not text in UTF-8, or in UTF-16 with a byte order mark; save it as UTF-8", name)
 	}
 
-	r.readText(name, data)
+	text, err := textfile.Decode(data)
+	switch {
+	case err != nil:
+		return fmt.Errorf("read %s: %w", name, err)
+	case pipe && len(bytes.TrimSpace(text)) == 0:
+		return fmt.Errorf("read %s: is empty; check the command that writes the manifests", name)
+	}
+
+	r.readText(name, text)
 	return nil
 }
 
@@ -170,16 +169,10 @@ func (s source) at(key string) string {
 	return fmt.Sprintf("%s:%d", s.file, s.line+bytes.Count(s.text[:found[0][1]], []byte("\n")))
 }
 
-// readText reads all documents of a file, and warns about those that kubectl would skip.
+// readText reads all documents of a file.
 func (r *reader) readText(name string, data []byte) {
-	if bytes.Contains(data, []byte("\r---")) {
-		r.warn("%s: kubectl skips all but the first document if lines end in CR; save it with LF or CRLF", name)
-	}
 	if bytes.IndexByte(data, '\r') >= 0 {
 		data = []byte(strings.NewReplacer("\r\n", "\n", "\r", "\n").Replace(string(data)))
-	}
-	if regexp.MustCompile(`\n\.\.\.\s+(#.*\s+)*[\w{]`).Match(data) {
-		r.warn("%s: kubectl skips a document that follows a line with ...; start it with ---", name)
 	}
 
 	for _, s := range split(name, data) {

@@ -23,7 +23,7 @@ func writeTree(t *testing.T, files map[string]string) string {
 
 func TestEncodings(t *testing.T) {
 	text := strings.ReplaceAll("# café\n"+podYAML+"---\n"+fmt.Sprintf(podJSON, "b"), "\n", "\r\n")
-	forms := map[string]string{"Latin-1": strings.Replace(text, "é", "\xe9", 1)}
+	forms := map[string]string{"UTF-8": text}
 	for name, order := range map[string]unicode.Endianness{"LE": unicode.LittleEndian, "BE": unicode.BigEndian} {
 		encoded, err := unicode.UTF16(order, unicode.UseBOM).NewEncoder().String(text)
 		require.NoError(t, err)
@@ -37,9 +37,12 @@ func TestEncodings(t *testing.T) {
 	}
 	_, err := read("\xff\xfe\r\x00\n\x00") // what PowerShell passes on for a command that has failed
 	require.ErrorContains(t, err, "is empty")
+
+	_, err = read(strings.Replace(text, "é", "\xe9", 1))
+	require.ErrorContains(t, err, "line 1, column 6: the text is not UTF-8")
 }
 
-func TestObjectsThatKubectlSkipsAreReadWithAWarning(t *testing.T) {
+func TestNoDocumentIsSkipped(t *testing.T) {
 	b := strings.Replace(podYAML, "name: a", "name: b", 1)
 	for name, files := range map[string]map[string]string{
 		"CR line ends":       {"a.yaml": strings.ReplaceAll(podYAML+"---\n"+b, "\n", "\r")},
@@ -49,8 +52,6 @@ func TestObjectsThatKubectlSkipsAreReadWithAWarning(t *testing.T) {
 		o, err := Read([]string{writeTree(t, files)}, nil, "ns")
 		require.NoError(t, err, name)
 		assert.Equal(t, []string{"ns/a", "ns/b"}, podNames(o), name)
-		require.Len(t, o.Warnings, 1, name)
-		assert.Contains(t, o.Warnings[0], "kubectl skips", name)
 	}
 }
 
