@@ -1,5 +1,5 @@
-// Package flowtables is the feature of package agent that offloads busy pod-to-pod connections to a flowtable, using
-// package overlay/flowtable.
+// Package flowtables is the feature of package agent that offloads busy pod-to-pod connections to an nftables
+// flowtable. It works with any backend.
 //
 // A kernel without flowtables is not a fault: the agent logs the reason once, and shows it in its status.
 // [Use the flowtable] lists its hazards.
@@ -23,7 +23,7 @@ import (
 	"github.com/cnikit/cnikit/overlay/agent/internal/cli"
 	"github.com/cnikit/cnikit/overlay/agent/internal/host"
 	"github.com/cnikit/cnikit/overlay/agent/internal/status"
-	"github.com/cnikit/cnikit/overlay/flowtable"
+	"github.com/cnikit/cnikit/overlay/internal/flowtable"
 	"github.com/cnikit/cnikit/reconcile"
 )
 

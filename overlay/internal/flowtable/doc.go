@@ -2,16 +2,7 @@
 // network stack. It works with any backend, and with any plugin that gives its links a
 // [github.com/cnikit/cnikit/cni/netif.Owner] alias.
 //
-// A [Keeper] is a target of the agent's engine:
-//
-//	keeper, err := flowtable.New(flowtable.Config{Network: "pods", Backend: backend.Describe()})
-//	…
-//	engine, err := reconcile.New(reconcile.Options{Targets: append(backend.Targets(), keeper.Target())})
-//	…
-//	go keeper.Watch(ctx, engine.Trigger)
-//	err = keeper.SetTopology(topology) // after each change
-//
-// [github.com/cnikit/cnikit/overlay/agent/flowtables] does this for an agent.
+// A [Keeper] is a target of the engine. The feature overlay/agent/flowtables adds it to an agent.
 //
 // # Rules still hold
 //
