@@ -40,7 +40,7 @@ func TestRelease(t *testing.T) {
 		ln -s $(command -v curl tar gzip grep sed mkdir cat) "$TOOLS"`)
 
 	o.startRegistry(t)
-	o.vars["OLD"] = filepath.Join(o.pushRelease(t, testenv.LastRelease(t)), "examples/bridge-vxlan/deploy")
+	o.vars["OLD"] = filepath.Join(o.pushLastRelease(t), "examples/bridge-vxlan/deploy")
 	notes := o.serveCandidate(t)
 	o.dir = t.TempDir()
 	o.vars["PATH"] = o.tools
