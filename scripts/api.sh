@@ -1,11 +1,11 @@
 #!/usr/bin/env bash
-# Checks that a program which follows the manual of these releases still builds, unless the changelog has an upgrade step
+# Checks that a program which follows the manual of a release still builds, unless the changelog has an upgrade step
 # for the name that breaks it. Names that the manual never showed may change.
 #
-#	scripts/api.sh RELEASE...
+#	scripts/api.sh RELEASE
 set -euo pipefail
 cd "$(dirname "$0")/.."
-: "${1:?name a release}"
+release=${1:?name a release}
 export CGO_ENABLED=0 GOGC=400
 
 module=$(go list -m)
@@ -32,22 +32,17 @@ GOTOOLCHAIN=$toolchain scripts/retry.sh go -C internal/tools/linters mod downloa
 GOTOOLCHAIN=$toolchain go build -C internal/tools/linters -o "$work/" golang.org/x/exp/cmd/apidiff
 write_api "$work/head.api"
 
-status=0
-for release; do
-	commit=$(git rev-parse --quiet --verify --short=10 "$release^{commit}") ||
-		{ echo "the clone lacks the released commit $release: fetch the whole history (git fetch --unshallow)" && exit 1; }
-	[ -f "$cache/$commit.api" ] || save_api "$commit"
+commit=$(git rev-parse --quiet --verify --short=10 "$release^{commit}") ||
+	{ echo "the clone lacks the released commit $release: fetch the whole history (git fetch --unshallow)" && exit 1; }
+[ -f "$cache/$commit.api" ] || save_api "$commit"
 
-	# It exits with status 0 even if it finds a break.
-	changes=$("$work/apidiff" -m -incompatible "$cache/$commit.api" "$work/head.api" 2>&1)
-	changes=$(grep -vF -e 'Ignoring internal package' -f "$cache/$commit.ignored" <<<"$changes" || true)
-	breaks=$(scripts/breaks.sh "$commit" <<<"$changes")
-	if [ -z "$breaks" ]; then
-		echo "compatible with the API that the manual of $release shows"
-	else
-		printf 'incompatible with the API that the manual of %s shows:\n%s\n' "$release" "$breaks"
-		echo 'keep these names, or give each a step under "Upgrade steps" in CHANGELOG.md'
-		status=1
-	fi
-done
-exit "$status"
+# It exits with status 0 even if it finds a break.
+changes=$("$work/apidiff" -m -incompatible "$cache/$commit.api" "$work/head.api" 2>&1)
+changes=$(grep -vF -e 'Ignoring internal package' -f "$cache/$commit.ignored" <<<"$changes" || true)
+breaks=$(scripts/breaks.sh "$commit" <<<"$changes")
+if [ -n "$breaks" ]; then
+	printf 'incompatible with the API that the manual of %s shows:\n%s\n' "$release" "$breaks"
+	echo 'keep these names, or give each a step under "Upgrade steps" in CHANGELOG.md'
+	exit 1
+fi
+echo "compatible with the API that the manual of $release shows"
