@@ -15,7 +15,7 @@ import (
 // in this process with addresses of both families.
 func TestConformance(t *testing.T) {
 	testenv.Kernel(t, testenv.Bridge, testenv.Veth)
-	path := plugintest.Path(t, "cnikit-bridge=bridge", "cnikit-ipam=ipam")
+	path := plugintest.Path(t, "cnikit-bridge", "cnikit-ipam")
 	t.Run("program", func(t *testing.T) {
 		t.Parallel()
 		target, err := cnitest.KnownTarget("cnikit-bridge", "cnikit-ipam")

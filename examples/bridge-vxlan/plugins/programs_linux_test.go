@@ -28,17 +28,13 @@ func TestProgramsOfPlugins(t *testing.T) {
 	}
 	require.Subset(t, folders, slices.Collect(maps.Keys(All())))
 
-	former := map[string]string{"../bridge": "cnikit-bridge", "../ipam": "cnikit-ipam"}
 	for name := range All() {
-		former["../"+name] = name
-	}
-	for folder, name := range former {
-		program := cnitest.Build(t, folder)
+		program := cnitest.Build(t, "../"+name)
 		cmd := exec.CommandContext(t.Context(), program)
 		cmd.Env = []string{"CNI_COMMAND=VERSION"}
 		cmd.Stdin = strings.NewReader(`{"cniVersion":"1.1.0"}`)
 		out, err := cmd.CombinedOutput()
-		require.NoError(t, err, "%s: %s", folder, out)
+		require.NoError(t, err, "%s: %s", name, out)
 		require.Contains(t, string(out), `"1.1.0"`)
 
 		out, err = exec.CommandContext(t.Context(), program).CombinedOutput() // as a person runs it
