@@ -31,7 +31,7 @@ const (
 		`github.com/fsnotify/...|golang.org/x/text/...|github.com/moby/sys/mountinfo`
 	kits        = `(cni/cni|ipam/ipam|overlay/overlay|reconcile/reconcile|datapath/datapath|.*/extension)test/...`
 	testSupport = kits + `|internal/test/...|datapath/internal/(crash|random)|cni/remote/internal/testagent`
-	demos       = `examples/(.*lab|count-and-drop|redirect-packets|trace-verdicts|internal/wire)` // they build namespaces
+	demos       = `examples/(.*/cnikit-lab|count-and-drop|redirect-packets|trace-verdicts|internal/wire)` // they build namespaces
 	assemblies  = `examples/...|internal/test/...`
 	kubernetes  = `.*/kube|internal/kubewatch|overlay/agent/(policies|cri|internal/manifest)`
 )
