@@ -2,7 +2,7 @@
 // Package nodeagent describes its commands, and "cnikit-agent help" their flags.
 package main
 
-import "github.com/cnikit/cnikit/examples/bridge-vxlan/nodeagent"
+import "github.com/cnikit/cnikit/examples/bridge-vxlan/internal/nodeagent"
 
 // version is set by the linker (-X main.version=…) for builds without a module version.
 var version string

@@ -30,12 +30,12 @@ var allFeatures = []string{
 
 var updating = flag.Bool("update", false, "rewrite docs/reference/agent.md")
 
-const sdk = "../../../overlay/"
+const sdk = "../../../../overlay/"
 
 func TestReference(t *testing.T) {
 	cnitest.Need(t)
-	const file, update = "../../../docs/reference/agent.md",
-		"go test ./examples/bridge-vxlan/nodeagent -run TestReference -update"
+	const file, update = "../../../../docs/reference/agent.md",
+		"go test ./examples/bridge-vxlan/internal/nodeagent -run TestReference -update"
 	page := "# cnikit-agent reference\n\n<!-- Generated from the code. To update it, run: " + update + " -->\n\n" +
 		"Look up commands, flags, exit codes, metrics, Events and annotations here. For everyday use, see\n" +
 		"[Monitor](../run/monitor.md) and [Configure](../run/configure.md).\n"

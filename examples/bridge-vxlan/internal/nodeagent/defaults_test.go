@@ -42,7 +42,7 @@ func withPolicies(c agent.Config, o policies.Options) agent.Config {
 }
 
 func TestTheAgentAndTheLibraryHaveTheDefaultsOfTheChart(t *testing.T) {
-	manifest, err := os.ReadFile("../deploy/cnikit.yaml") // the chart with its default values
+	manifest, err := os.ReadFile("../../deploy/cnikit.yaml") // the chart with its default values
 	require.NoError(t, err)
 
 	chart := map[string]string{}
