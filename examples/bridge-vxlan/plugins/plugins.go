@@ -9,12 +9,12 @@ import (
 	"slices"
 
 	"github.com/cnikit/cnikit/cni"
+	"github.com/cnikit/cnikit/cni/bandwidth"
 	"github.com/cnikit/cnikit/cni/bridge"
 	"github.com/cnikit/cnikit/cni/loopback"
 	"github.com/cnikit/cnikit/cni/portmap"
 	"github.com/cnikit/cnikit/cni/ptp"
 	"github.com/cnikit/cnikit/cni/remote"
-	"github.com/cnikit/cnikit/examples/bandwidth/shaper"
 	"github.com/cnikit/cnikit/ipam/plugin"
 	"github.com/cnikit/cnikit/overlay/policy/guard"
 )
@@ -37,7 +37,7 @@ func All() cni.Builtin {
 		"cnikit-ipam":      ipam,
 		"cnikit-portmap":   portmap.Plugin().Handler(),
 		"cnikit-loopback":  loopback.Plugin().Handler(),
-		"cnikit-bandwidth": shaper.Handler(),
+		"cnikit-bandwidth": bandwidth.Handler(),
 		"cnikit-notices":   notices,
 	}
 }

@@ -20,6 +20,7 @@ var harmless = []string{"NewLinkAttrs", "NewIPNet", "ParseAddr", "ParseIPNet", "
 // kernelExceptions are the files that may access the kernel like internal/kernel/nl, each with
 // its reason.
 var kernelExceptions = map[string]string{
+	"cni/bandwidth/tc_linux.go":      "configures qdiscs, filters and their ifb device, which nl does not cover",
 	"cni/bridge/alias_linux_test.go": "reads aliases from the kernel's notifications, which nl.Event omits",
 	"cni/cnitest/monitor_linux.go": "an independent witness: " +
 		"it joins the kernel's notifications and sends nothing",
@@ -29,7 +30,6 @@ var kernelExceptions = map[string]string{
 	"cni/netif/namespace_linux.go":             "Namespace.Netlink passes a handle to its caller",
 	"cni/netif/namespace_linux_test.go":        "tests Namespace.Netlink",
 	"cni/netif/netif_other.go":                 "the signature of Namespace.Netlink",
-	"examples/bandwidth/shaper/tc_linux.go":    "shows the way from netif to netlink",
 	"overlay/overlaytest/router_linux_test.go": "a backend as its author would write it",
 	"overlay/vxlan/cost_linux_test.go":         "the bare library is the peer of the benchmarks",
 

@@ -54,7 +54,7 @@ var layerRules = []layerRule{
 	},
 	{
 		name: "plugins start fast",
-		from: `cni(/(bridge|ptp|portmap|loopback|ifconfig|netif|state|remote))?|ipam/plugin|overlay/policy/guard`,
+		from: `cni(/(bridge|ptp|portmap|bandwidth|loopback|ifconfig|netif|state|remote))?|ipam/plugin|overlay/policy/guard`,
 		deny: `net/http|reconcile|github.com/containernetworking/cni/(libcni|pkg/skel)`,
 		why:  "a plugin is executed for each pod",
 	},

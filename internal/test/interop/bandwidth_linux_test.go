@@ -7,8 +7,8 @@ import (
 	"github.com/stretchr/testify/require"
 
 	"github.com/cnikit/cnikit/cni"
+	"github.com/cnikit/cnikit/cni/bandwidth"
 	"github.com/cnikit/cnikit/cni/cnitest"
-	"github.com/cnikit/cnikit/examples/bandwidth/shaper"
 	"github.com/cnikit/cnikit/internal/test/testenv"
 )
 
@@ -37,7 +37,7 @@ func TestBandwidthTakesOverFromTheReferencePlugin(t *testing.T) {
 		return err
 	}
 	const limits = `"ingressRate": 2000000, "ingressBurst": 800000, "egressRate": 1000000, "egressBurst": 800000`
-	reference, ours := cni.Exec{}, cni.Builtin{"bandwidth": shaper.Handler()}
+	reference, ours := cni.Exec{}, cni.Builtin{"bandwidth": bandwidth.Handler()}
 	ip("link", "add", "end", "up", "type", "veth", "peer", "eth0", "netns", pod.Path())
 
 	require.NoError(t, call(reference, cni.CommandAdd, limits))

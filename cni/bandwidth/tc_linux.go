@@ -1,4 +1,4 @@
-package shaper
+package bandwidth
 
 import (
 	"errors"

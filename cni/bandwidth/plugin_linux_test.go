@@ -1,4 +1,4 @@
-package main
+package bandwidth_test
 
 import (
 	"cmp"
@@ -6,8 +6,6 @@ import (
 	"fmt"
 	"io"
 	"net"
-	"os"
-	"path/filepath"
 	"strings"
 	"testing"
 	"time"
@@ -18,9 +16,10 @@ import (
 	"github.com/stretchr/testify/require"
 
 	"github.com/cnikit/cnikit/cni"
+	"github.com/cnikit/cnikit/cni/bandwidth"
 	"github.com/cnikit/cnikit/cni/cnitest"
 	"github.com/cnikit/cnikit/cni/netif"
-	"github.com/cnikit/cnikit/examples/bandwidth/shaper"
+	"github.com/cnikit/cnikit/internal/test/plugintest"
 	"github.com/cnikit/cnikit/internal/test/testenv"
 )
 
@@ -28,8 +27,7 @@ func TestConformance(t *testing.T) {
 	cnitest.Need(t, "veth", "ifb")
 	target, err := cnitest.KnownTarget("bandwidth", "")
 	require.NoError(t, err)
-	target.Path = []string{t.TempDir()}
-	require.NoError(t, os.Symlink(cnitest.Build(t, "."), filepath.Join(target.Path[0], "bandwidth")))
+	target.Path = plugintest.Path(t, "bandwidth=cnikit-bandwidth")
 	options := cnitest.Options{Parallel: true, Strict: true, Kills: cnitest.Scale(t, 3)}
 	if cnitest.Scale(t, 1) == 1 { // CNIKIT_SCALE=2 runs all cases
 		options.Run = "^(chaining/.*|check/after-add|del/(repeated|leaves-nothing)|gc/removes-stale)$"
@@ -76,7 +74,7 @@ func (l lab) run(ns *cnitest.Namespace, commands ...string) string {
 
 func (l lab) call(command cni.Command, members string) error {
 	return l.node.Do(func() error {
-		_, err := shaper.Handler().Handle(l.Context(), cni.Invocation{
+		_, err := bandwidth.Handler().Handle(l.Context(), cni.Invocation{
 			Command: command, ContainerID: "c1", IfName: "eth0", NetNS: l.pod.Path(),
 			Config: fmt.Appendf(nil, `{"cniVersion": "1.1.0", "name": "pods", "type": "bandwidth", %s,
 				"prevResult": {"cniVersion": "1.1.0"}}`, cmp.Or(members, `"x": 0`)),

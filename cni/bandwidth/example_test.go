@@ -1,16 +1,16 @@
-package shaper_test
+package bandwidth_test
 
 import (
 	"context"
 	"fmt"
 
 	"github.com/cnikit/cnikit/cni"
-	"github.com/cnikit/cnikit/examples/bandwidth/shaper"
+	"github.com/cnikit/cnikit/cni/bandwidth"
 )
 
-// A program calls cni.Main(shaper.Handler()). Here a STATUS checks a configuration.
+// A program calls cni.Main(bandwidth.Handler()). Here a STATUS checks a configuration.
 func ExampleHandler() {
-	_, err := shaper.Handler().Handle(context.Background(), cni.Invocation{
+	_, err := bandwidth.Handler().Handle(context.Background(), cni.Invocation{
 		Command: cni.CommandStatus,
 		Config:  []byte(`{"cniVersion": "1.1.0", "name": "pods", "type": "bandwidth", "egressBurst": 800000}`),
 	})
