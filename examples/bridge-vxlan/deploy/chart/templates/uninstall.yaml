@@ -52,9 +52,6 @@ spec:
               drop: [ALL]
               add:
                 - NET_ADMIN # to delete interfaces and routes
-                {{- if include "cnikit.keepsSysAdmin" . }}
-                - SYS_ADMIN # the image may need it
-                {{- end }}
                 - DAC_OVERRIDE # directories may belong to the user that unpacked plugins there
             seLinuxOptions:
               type: spc_t
