@@ -1,6 +1,7 @@
 package main
 
 import (
+	"cmp"
 	"context"
 	"fmt"
 	"testing"
@@ -41,6 +42,17 @@ func TestExplainWithoutOneEndOnlyPredicts(t *testing.T) {
 	assert.Equal(t, exitUnknown, code)
 	assert.Contains(t, stdout, "ingress allowed (predicted)")
 	assert.Contains(t, stdout, "node3 has not confirmed")
+}
+
+func TestExplainDoesNotTrustAnOldAgent(t *testing.T) {
+	c := shop()
+	explains, old := c.agent, lacking("-brief")
+	c.agent = func(ctx context.Context, node string, args []string) *output {
+		return cmp.Or(old(ctx, node, args), explains(ctx, node, args))
+	}
+
+	_, stdout, _ := c.run(t.Context(), t, "explain", "web", "db", "5432")
+	assert.Regexp(t, "node2 has not confirmed.*upgrade the agent", stdout)
 }
 
 func TestExplainPassesOnRefusals(t *testing.T) {
