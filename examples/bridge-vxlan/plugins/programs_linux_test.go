@@ -2,9 +2,7 @@ package plugins
 
 import (
 	"encoding/json"
-	"maps"
 	"os/exec"
-	"path/filepath"
 	"regexp"
 	"runtime"
 	"slices"
@@ -21,13 +19,6 @@ import (
 // its plugin.
 func TestProgramsOfPlugins(t *testing.T) {
 	testenv.Long(t)
-	folders, err := filepath.Glob("../cnikit-*")
-	require.NoError(t, err)
-	for i := range folders {
-		folders[i] = filepath.Base(folders[i])
-	}
-	require.Subset(t, folders, slices.Collect(maps.Keys(All())))
-
 	for name := range All() {
 		program := cnitest.Build(t, "../"+name)
 		cmd := exec.CommandContext(t.Context(), program)

@@ -18,8 +18,8 @@ import (
 	batchv1 "k8s.io/client-go/kubernetes/typed/batch/v1"
 
 	"github.com/cnikit/cnikit/cni/cnitest"
-	"github.com/cnikit/cnikit/examples/bridge-vxlan/deploy/image"
 	"github.com/cnikit/cnikit/internal/test/e2e/cluster"
+	"github.com/cnikit/cnikit/internal/test/e2e/image"
 	"github.com/cnikit/cnikit/internal/test/testenv"
 )
 
@@ -82,14 +82,10 @@ func assembleTag(t *testing.T, project, tag string) string {
 		files = append(files, image.File{Path: step[2], From: program, Mode: info.Mode().Perm()})
 	}
 
-	f, err := os.Create(filepath.Join(t.TempDir(), "image.tar"))
-	require.NoError(t, err)
-	require.NoError(t, image.Write(f, image.Image{
+	return imageFile(t, image.Image{
 		Ref: "localhost/" + name + ":" + tag, Env: []string{"PATH=/bin"}, Entrypoint: []string{inImage},
 		Files: files,
-	}))
-	require.NoError(t, f.Close())
-	return f.Name()
+	})
 }
 
 func (g generated) testDeploy(t *testing.T) {

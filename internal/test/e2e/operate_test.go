@@ -1,7 +1,6 @@
 package e2e
 
 import (
-	"bytes"
 	"fmt"
 	"os"
 	"path/filepath"
@@ -12,8 +11,8 @@ import (
 	"github.com/stretchr/testify/require"
 	metav1 "k8s.io/apimachinery/pkg/apis/meta/v1"
 
-	"github.com/cnikit/cnikit/examples/bridge-vxlan/deploy/image"
 	"github.com/cnikit/cnikit/internal/test/e2e/cluster"
+	"github.com/cnikit/cnikit/internal/test/e2e/image"
 )
 
 // TestOperations deploys the kustomize base with its components, and uses the agent's commands in
@@ -131,9 +130,9 @@ func (s *suite) testPlatforms(t *testing.T, n *cluster.Node) {
 			Ref: "localhost/multi:1", Architecture: arch, Files: []image.File{{Path: "/arch", Content: []byte(arch)}},
 		})
 	}
-	var file bytes.Buffer
-	require.NoError(t, image.WriteAll(&file, images...))
-	require.NoError(t, os.WriteFile(n.Path("/var/lib/multi.tar"), file.Bytes(), 0o600))
+	content, err := os.ReadFile(imageFile(t, images...))
+	require.NoError(t, err)
+	require.NoError(t, os.WriteFile(n.Path("/var/lib/multi.tar"), content, 0o600))
 	require.Equal(t, runtime.GOARCH, shellOn(t, n, fmt.Sprintf(`cd /var/lib; mkdir multi
 		said=$(%[1]s images import multi.tar 2>&1 && %[1]s images mount localhost/multi:1 /var/lib/multi 2>&1) || echo "$said"
 		cat multi/arch`, s.programs.Path("containerd-"+n.Containerd()+"/ctr"))))

@@ -18,9 +18,9 @@ import (
 	metav1 "k8s.io/apimachinery/pkg/apis/meta/v1"
 
 	"github.com/cnikit/cnikit/cni/cnitest"
-	"github.com/cnikit/cnikit/examples/bridge-vxlan/deploy/image"
 	"github.com/cnikit/cnikit/internal/test/e2e/binaries"
 	"github.com/cnikit/cnikit/internal/test/e2e/cluster"
+	"github.com/cnikit/cnikit/internal/test/e2e/image"
 	"github.com/cnikit/cnikit/internal/test/testenv"
 )
 
@@ -103,11 +103,7 @@ func buildFlannel(t *testing.T) (manifest, file string) {
 			{Path: "/flannel", From: set.Path("flannel/plugin")}, {Path: "/bin/cp", From: testenv.Tool(t, "busybox")},
 		},
 	}
-	f, err := os.Create(filepath.Join(t.TempDir(), "flannel.tar"))
-	require.NoError(t, err)
-	require.NoError(t, image.WriteAll(f, daemon, plugin))
-	require.NoError(t, f.Close())
-	return manifest, f.Name()
+	return manifest, imageFile(t, daemon, plugin)
 }
 
 // These are lines of check.

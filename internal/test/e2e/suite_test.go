@@ -4,7 +4,6 @@ import (
 	"context"
 	"fmt"
 	"os"
-	"os/exec"
 	"path/filepath"
 	"testing"
 	"time"
@@ -99,18 +98,6 @@ func finish(t *testing.T, c *cluster.Cluster) {
 		t.Logf("logs are in %s: %v", dir, c.CollectLogs(ctx, dir))
 	}
 	require.NoError(t, c.Close(ctx))
-}
-
-// imageOf builds the image of the deployment in a tree of the SDK, and returns its file.
-func imageOf(t *testing.T, tree string, flags ...string) string {
-	t.Helper()
-	file, err := filepath.Abs(filepath.Join(t.TempDir(), "cnikit.tar"))
-	require.NoError(t, err)
-	build := exec.CommandContext(t.Context(),
-		"go", append([]string{"run", "-C", tree, "./examples/bridge-vxlan/deploy/mkimage", "-o", file}, flags...)...)
-	out, err := build.CombinedOutput()
-	require.NoError(t, err, "%s", out)
-	return file
 }
 
 // patience is the time limit for steps that take seconds on an idle machine, and a

@@ -5,7 +5,6 @@ import (
 	"context"
 	"errors"
 	"fmt"
-	"io/fs"
 	"os"
 	"path/filepath"
 	"strings"
@@ -39,16 +38,7 @@ func (j *job) addChart(ctx context.Context, files map[string][]byte, image built
 // writeChart packs the work tree's chart for an image, so that the manual's Helm commands work as they do with a
 // release. The file is named after the tag, so that a later build does not replace the chart of a running version.
 func (j *job) writeChart(image builtImage) error {
-	chart := archive{}
-	dir := os.DirFS(j.path(chartDir))
-	err := fs.WalkDir(dir, ".", func(name string, entry fs.DirEntry, err error) error {
-		if err != nil || entry.IsDir() || strings.HasPrefix(entry.Name(), ".") {
-			return err
-		}
-		content, err := fs.ReadFile(dir, name)
-		chart["cnikit/"+name] = member{content: content}
-		return err
-	})
+	chart, err := readDirectory(os.DirFS(j.path(chartDir)), "cnikit/")
 	if err != nil {
 		return err
 	}

@@ -12,7 +12,7 @@ import (
 	"github.com/stretchr/testify/require"
 )
 
-// clone is a repository with the real chart, scripts and mkimage. Its programs are small, because the real ones take
+// clone is a repository with the real chart and scripts. Its programs are small, because the real ones take
 // minutes to compile; "make soak-release" builds them.
 type clone struct {
 	*testing.T
@@ -50,10 +50,6 @@ func main() {
 	panic(syscall.Exec("/usr/bin/env", append([]string{"env", "kubectl", "cnikit"}, os.Args[1:]...), os.Environ()))
 }
 `
-	plugins = `package plugins
-
-func All() map[string]bool { return map[string]bool{"cnikit-bridge": true, "cnikit-ptp": true} }
-`
 )
 
 func newClone(t *testing.T) clone {
@@ -70,7 +66,9 @@ func newClone(t *testing.T) clone {
 		c.write(strings.TrimPrefix(p, module)+"/main.go", program)
 	}
 	c.write(strings.TrimPrefix(kubectlPackage, module)+"/main.go", kubectlPlugin)
-	c.write("examples/bridge-vxlan/plugins/plugins.go", plugins)
+	for _, folder := range []string{"cnikit-ptp", "cnikit-lab"} {
+		c.write("examples/bridge-vxlan/"+folder+"/main.go", program)
+	}
 	c.write("dependency/go.mod", "module example.com/dependency\n")
 	c.write("dependency/doc.go", "package dependency\nimport _ \"example.com/dependency/forked\"\n")
 	c.write("dependency/forked/license.go", "package forked\n")

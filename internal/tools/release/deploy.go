@@ -45,7 +45,7 @@ func (j *job) deploy(ctx context.Context) error {
 		return err
 	}
 	if !j.skipTest {
-		if _, err := j.compile(ctx, platform{runtime.GOOS, runtime.GOARCH}, j.path("bin"), kubectlPackage); err != nil {
+		if err := j.compile(ctx, platform{runtime.GOOS, runtime.GOARCH}, j.path("bin"), kubectlPackage); err != nil {
 			return err
 		}
 	}

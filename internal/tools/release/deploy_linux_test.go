@@ -91,13 +91,12 @@ func pullPlatforms(t *testing.T, image string) (archs []string) {
 	list, err := index.IndexManifest()
 	require.NoError(t, err)
 	require.NoError(t, validate.Index(index)) // it also requires gzip
-	programs, err := programsOf(index, "arm64")
-	require.NoError(t, err)
-	require.NotEmpty(t, programs["cnikit-agent"].content)
-	require.Equal(t, read(t, repository, "LICENSE"), string(programs["LICENSE"].content))
 	for _, m := range list.Manifests {
 		platform, err := index.Image(m.Digest)
 		require.NoError(t, err)
+		files := filesOf(t, platform)
+		require.NotEmpty(t, files["bin/cnikit-agent"].content)
+		require.Equal(t, read(t, repository, "LICENSE"), string(files["licenses/LICENSE"].content))
 		config, err := platform.ConfigFile()
 		require.NoError(t, err)
 		require.Regexp(t, `^v0\.`, config.Config.Labels["org.opencontainers.image.version"])

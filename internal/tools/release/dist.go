@@ -1,23 +1,17 @@
 package main
 
 import (
-	"archive/tar"
 	"bytes"
-	"compress/gzip"
 	"context"
 	"crypto/sha256"
 	"errors"
 	"fmt"
-	"io"
 	"maps"
 	"os"
 	"path"
 	"path/filepath"
-	"regexp"
 	"slices"
 	"strings"
-
-	v1 "github.com/google/go-containerregistry/pkg/v1"
 )
 
 // dist writes the files of a release. It replaces the directory only when all of them are complete.
@@ -36,7 +30,7 @@ func (j *job) dist(ctx context.Context) error {
 	if files["cnikit-image-"+j.version+".tar"], err = os.ReadFile(image.file); err != nil {
 		return err
 	}
-	if err := j.addArchives(ctx, files, image); err != nil {
+	if err := j.addArchives(ctx, files); err != nil {
 		return err
 	}
 	if err := j.addChart(ctx, files, image); err != nil {
@@ -116,166 +110,49 @@ func (j *job) replaceDist(files map[string][]byte) error {
 	return os.Rename(dir, j.path("dist"))
 }
 
-// addArchives adds the agent, the plugins and the tools of each platform. The plugins are the files of the image
+// addArchives adds the agent, the plugins and the tools of each platform. The plugins are the programs of the image
 // without the agent. They have no directory, so that tar unpacks them into /opt/cni/bin and keeps its permissions.
-func (j *job) addArchives(ctx context.Context, files map[string][]byte, image builtImage) error {
-	license, err := os.ReadFile(j.path("LICENSE"))
-	if err != nil {
-		return err
-	}
+func (j *job) addArchives(ctx context.Context, files map[string][]byte) error {
 	add := func(name string, p platform, a archive) error {
-		others, err := os.ReadFile(filepath.Join(j.bin(p.arch), licensesFile))
+		licenses, err := j.licenseFiles(p.arch)
 		if err != nil {
 			return err
 		}
 
-		a["LICENSE"] = member{content: license}
-		a[licensesFile] = member{content: others}
+		maps.Copy(a, licenses)
 		files[fmt.Sprintf("%s-%s-%s-%s.tar.gz", name, j.version, p.os, p.arch)], err = a.pack()
 		return err
 	}
 
-	content, _, err := openImage(image.file, j.work)
-	if err != nil {
-		return err
-	}
 	for arch := range strings.SplitSeq(j.arch, ",") {
-		plugins, err := programsOf(content.(v1.ImageIndex), arch) // it has several platforms
+		plugins, err := j.nodePrograms(arch)
 		if err != nil {
 			return err
 		}
 
-		agent := path.Base(agentPackage)
-		if err := add(agent, platform{"linux", arch}, archive{agent: plugins[agent]}); err != nil {
+		if err := add(agentName, platform{"linux", arch}, archive{agentName: plugins[agentName]}); err != nil {
 			return err
 		}
 
-		delete(plugins, agent)
+		delete(plugins, agentName)
 		if err := add("cnikit-plugins", platform{"linux", arch}, plugins); err != nil {
 			return err
 		}
 	}
 
 	for _, tool := range j.tools() {
-		if _, err := j.compile(ctx, tool.platform, tool.dir, tool.pkg); err != nil {
+		if err := j.compile(ctx, tool.platform, tool.dir, tool.pkg); err != nil {
 			return err
 		}
 		program, err := os.ReadFile(tool.file())
 		if err != nil {
 			return err
 		}
-		if err := add(tool.name(), tool.platform, archive{tool.name(): {content: program, program: true}}); err != nil {
+
+		a := archive{tool.name(): {content: program, mode: executableMode}}
+		if err := add(tool.name(), tool.platform, a); err != nil {
 			return err
 		}
 	}
 	return nil
-}
-
-// programsOf returns the files and links of one platform, without their directory.
-func programsOf(index v1.ImageIndex, arch string) (archive, error) {
-	list, err := index.IndexManifest()
-	if err != nil {
-		return nil, err
-	}
-	i := slices.IndexFunc(list.Manifests, func(d v1.Descriptor) bool { return d.Platform.Architecture == arch })
-	if i < 0 {
-		return nil, fmt.Errorf("the image lacks the architecture %s", arch)
-	}
-
-	image, err := index.Image(list.Manifests[i].Digest)
-	if err != nil {
-		return nil, err
-	}
-	layers, err := image.Layers()
-	if err != nil {
-		return nil, err
-	}
-	layer, err := layers[0].Uncompressed() // mkimage writes one
-	if err != nil {
-		return nil, err
-	}
-	defer layer.Close() //nolint:errcheck // nothing was written
-
-	all, err := readArchive(layer)
-	programs := archive{}
-	for name, m := range all {
-		programs[path.Base(name)] = m
-	}
-	return programs, err
-}
-
-// archive is the content of a tar file, by name.
-type archive map[string]member
-
-// member is a file, or a symbolic link if link is set.
-type member struct {
-	content []byte
-	program bool
-	link    string
-}
-
-// setYAMLValue replaces the value of a key that occurs once in a YAML file, and keeps the comments.
-func (a archive) setYAMLValue(name, key, value string) error {
-	line := regexp.MustCompile(`(?m)^` + key + `: \S+`)
-	content := a[name].content
-	if n := len(line.FindAll(content, -1)); n != 1 {
-		return fmt.Errorf("%s: has the key %q %d times; a release needs it once", name, key, n)
-	}
-
-	a[name] = member{content: line.ReplaceAllLiteral(content, fmt.Appendf(nil, "%s: %q", key, value))}
-	return nil
-}
-
-// pack returns a compressed tar file, without times, owners or permissions of this machine.
-func (a archive) pack() ([]byte, error) {
-	var packed bytes.Buffer
-	compressed := gzip.NewWriter(&packed)
-	w := tar.NewWriter(compressed)
-
-	for _, name := range slices.Sorted(maps.Keys(a)) {
-		m := a[name]
-		header := tar.Header{Typeflag: tar.TypeReg, Name: name, Mode: 0o644, Size: int64(len(m.content))}
-		if m.link != "" {
-			header.Typeflag = tar.TypeSymlink
-			header.Linkname = m.link
-			header.Mode = 0o777
-		} else if m.program {
-			header.Mode = 0o755
-		}
-
-		if err := w.WriteHeader(&header); err != nil {
-			return nil, err
-		}
-		if _, err := w.Write(m.content); err != nil {
-			return nil, err
-		}
-	}
-
-	if err := w.Close(); err != nil {
-		return nil, err
-	}
-	err := compressed.Close()
-	return packed.Bytes(), err
-}
-
-// readArchive returns the files and symbolic links of a tar file that is not compressed.
-func readArchive(r io.Reader) (archive, error) {
-	a := archive{}
-	for files := tar.NewReader(r); ; {
-		header, err := files.Next()
-		switch {
-		case errors.Is(err, io.EOF):
-			return a, nil
-		case err != nil:
-			return nil, err
-		case header.Typeflag == tar.TypeSymlink:
-			a[header.Name] = member{link: header.Linkname}
-		case header.Typeflag == tar.TypeReg:
-			content, err := io.ReadAll(files)
-			if err != nil {
-				return nil, err
-			}
-			a[header.Name] = member{content: content, program: header.Mode&0o100 != 0}
-		}
-	}
 }

@@ -17,7 +17,6 @@ import (
 	"time"
 
 	cdx "github.com/CycloneDX/cyclonedx-go"
-	v1 "github.com/google/go-containerregistry/pkg/v1"
 	"github.com/stretchr/testify/require"
 )
 
@@ -105,11 +104,8 @@ func TestDist(t *testing.T) {
 			"\n==> example.com/dependency/forked/COPYING <==\n\ntext of forked/COPYING\n"
 		require.Equal(t, want, read(t, extract(t, dist, "arm64"), licensesFile))
 
-		image, _, err := openImage(filepath.Join(dist, "cnikit-image-v0.1.0.tar"), t.TempDir())
-		require.NoError(t, err)
-		files, err := programsOf(image.(v1.ImageIndex), "amd64")
-		require.NoError(t, err)
-		require.Equal(t, member{content: []byte(want)}, files[licensesFile])
+		image := imageFor(t, filepath.Join(dist, "cnikit-image-v0.1.0.tar"), "amd64")
+		require.Equal(t, want, string(filesOf(t, image)["licenses/"+licensesFile].content))
 	})
 	t.Run("chart and manifest name the image", func(t *testing.T) {
 		helm := execute(t, c.root, "scripts/helm.sh")
@@ -132,7 +128,7 @@ func TestDist(t *testing.T) {
 	t.Run("the files that the manual uses are the repository's", func(t *testing.T) {
 		dir := t.TempDir()
 		execute(t, dist, "tar", "-C", dir, "-xzf", "cnikit-deploy-v0.1.0.tar.gz")
-		execute(t, dir, "diff", "-r", "-x", "chart", "-x", "*image", "-x", "Dockerfile", "-x", "README.md",
+		execute(t, dir, "diff", "-r", "-x", "chart", "-x", "*.go", "-x", "Dockerfile", "-x", "README.md",
 			"cnikit-deploy", filepath.Join(c.root, deployDir))
 		require.NoDirExists(t, filepath.Join(dir, "cnikit-deploy/chart"), "it would not name the release's image")
 		require.Equal(t, read(t, c.root, deployDir, "from-flannel.yaml"), read(t, dist, "from-flannel.yaml"))

@@ -4,9 +4,7 @@ import (
 	"cmp"
 	"context"
 	"crypto/sha256"
-	"errors"
 	"fmt"
-	"io/fs"
 	"os"
 	"path/filepath"
 	"runtime"
@@ -20,10 +18,9 @@ import (
 const (
 	module  = "github.com/cnikit/cnikit"
 	pinsDir = "internal/tools/release/pins"
-	mkimage = "./examples/bridge-vxlan/deploy/mkimage"
 
-	agentPackage   = module + "/examples/bridge-vxlan/cnikit-agent"
-	pluginPackage  = module + "/examples/bridge-vxlan/cnikit-bridge" // contains every plugin
+	agentPackage   = module + "/examples/bridge-vxlan/" + agentName
+	pluginPackage  = module + "/examples/bridge-vxlan/" + pluginName
 	sanityPackage  = module + "/cni/cnitest/cnisanity"
 	kubectlPackage = module + "/examples/bridge-vxlan/kubectl-cnikit"
 
@@ -97,30 +94,15 @@ func (j *job) buildImage(ctx context.Context) (builtImage, error) {
 		}
 	}
 
+	if slices.Contains(strings.Split(j.arch, ","), "") {
+		return builtImage{}, fmt.Errorf("ARCH=%q: has an empty name; write it as %s", j.arch, architectures)
+	}
+
 	version := j.version
-	env := append(os.Environ(), "CGO_ENABLED=0")
 	if j.programs == "" {
-		j.programs = filepath.Join(j.work, "bin")
 		version = j.versionStamp(ctx)
-		archs := strings.Split(j.arch, ",")
-		if slices.Contains(archs, "") {
-			return builtImage{}, fmt.Errorf("ARCH=%q: has an empty name; write it as %s", j.arch, architectures)
-		}
-
-		var toolchain string
-		for _, arch := range archs {
-			var err error
-			toolchain, err = j.compile(ctx, platform{"linux", arch}, j.bin(arch), agentPackage, pluginPackage)
-			if err != nil {
-				return builtImage{}, err
-			}
-		}
-		env = append(env, "GOTOOLCHAIN="+toolchain) // the output of gzip depends on the version
-
-		if j.version != "" {
-			if err := j.writeLicenses(ctx); err != nil {
-				return builtImage{}, err
-			}
+		if err := j.buildPrograms(ctx); err != nil {
+			return builtImage{}, err
 		}
 	}
 
@@ -132,13 +114,22 @@ func (j *job) buildImage(ctx context.Context) (builtImage, error) {
 		image.tag = fmt.Sprintf("dev-%.12s", sum)
 	}
 
-	cmd := j.command(ctx, "go", "run", "-trimpath", "-buildvcs=false", mkimage,
-		"-bin", j.programs, "-arch", j.arch, "-ref", image.name(), "-version", version, "-o", image.file)
-	cmd.Env = env
-	if err := cmd.Run(); err != nil {
-		return builtImage{}, fmt.Errorf("write the image: %w; the messages of mkimage are above", err)
+	return image, j.writeImage(image.file, image.name(), version)
+}
+
+// buildPrograms builds the programs of the image. A release also gets the licenses of their dependencies.
+func (j *job) buildPrograms(ctx context.Context) error {
+	j.programs = filepath.Join(j.work, "bin")
+	for arch := range strings.SplitSeq(j.arch, ",") {
+		if err := j.compile(ctx, platform{"linux", arch}, j.bin(arch), agentPackage, pluginPackage); err != nil {
+			return err
+		}
 	}
-	return image, nil
+
+	if j.version == "" {
+		return nil
+	}
+	return j.writeLicenses(ctx)
 }
 
 // checkRelease returns an error unless the clone can be released as j.version. A second call also fails if the clone
@@ -200,7 +191,7 @@ func (j *job) versionStamp(ctx context.Context) string {
 	return stamp
 }
 
-// bin returns the directory with the programs of an architecture, as mkimage expects it.
+// bin returns the directory with the programs of an architecture. Several architectures each have a subdirectory.
 func (j *job) bin(arch string) string {
 	dir := j.programs
 	if !filepath.IsAbs(dir) {
@@ -213,13 +204,12 @@ func (j *job) bin(arch string) string {
 	return filepath.Join(dir, arch)
 }
 
-// compile builds packages into dir with the pinned Go and the pinned dependencies. It returns the name of the Go
-// toolchain.
-func (j *job) compile(ctx context.Context, p platform, dir string, packages ...string) (string, error) {
+// compile builds packages into dir with the pinned Go and the pinned dependencies.
+func (j *job) compile(ctx context.Context, p platform, dir string, packages ...string) error {
 	stamp := j.versionStamp(ctx)
 	modFile, toolchain, err := j.writeModule(ctx, stamp)
 	if err != nil {
-		return "", err
+		return err
 	}
 
 	var names []string
@@ -232,10 +222,10 @@ func (j *job) compile(ctx context.Context, p platform, dir string, packages ...s
 	cmd := j.command(ctx, "go", append(args, packages...)...)
 	cmd.Env = p.environ(toolchain)
 	if err := cmd.Run(); err != nil {
-		return "", fmt.Errorf("build for %s: %w; if the messages above say that go.mod needs updating, run \"make tidy\"",
+		return fmt.Errorf("build for %s: %w; if the messages above say that go.mod needs updating, run \"make tidy\"",
 			p, err)
 	}
-	return toolchain, nil
+	return nil
 }
 
 // writeModule writes a copy of the pins that requires the SDK at a version. Go records that version in each program,
@@ -293,15 +283,12 @@ func (j *job) toolchain(ctx context.Context, pins *modfile.File) (string, error)
 func (j *job) sumOfPrograms() (string, error) {
 	sum := sha256.New()
 	for arch := range strings.SplitSeq(j.arch, ",") {
-		for _, p := range []string{agentPackage, pluginPackage} {
-			content, err := os.ReadFile(filepath.Join(j.bin(arch), filepath.Base(p)))
-			if errors.Is(err, fs.ErrNotExist) {
-				return "", fmt.Errorf("PROGRAMS=%s: %w; build it there, or leave PROGRAMS out", j.programs, err)
-			} else if err != nil {
-				return "", err
-			}
-			sum.Write(content)
+		programs, err := j.nodePrograms(arch)
+		if err != nil {
+			return "", err
 		}
+		sum.Write(programs[agentName].content)
+		sum.Write(programs[pluginName].content)
 	}
 	return fmt.Sprintf("%x", sum.Sum(nil)), nil
 }

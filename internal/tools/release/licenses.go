@@ -14,7 +14,7 @@ import (
 )
 
 const (
-	licensesFile = "THIRD_PARTY_LICENSES" // mkimage looks for it beside the programs
+	licensesFile = "THIRD_PARTY_LICENSES" // beside the programs
 
 	licensesIntro = "cnikit's programs contain code from these modules, and from Go's standard library,\n" +
 		"which has the same license as golang.org/x/sys.\n"

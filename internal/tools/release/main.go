@@ -4,15 +4,20 @@
 //	release dist FLAGS                 writes the files of a release to dist/
 //	release image FLAGS                writes cnikit.tar, and pushes it if a registry is named
 //	release deploy FLAGS [-- HELM...]  installs the network into the cluster of the current kubeconfig, and tests it
-//	release push FILE IMAGE            pushes an image file of mkimage or of a release, and prints the digest
+//	release push FILE IMAGE            pushes an image file, and prints the digest
 //	release licenses PACKAGE...        prints the licenses of their dependencies, for the Dockerfile
-//	release registry ADDRESS           serves an empty registry on loopback for tests, and prints its address
 //
 // docs/run/install.md lists the variables. dist needs VERSION. Without REGISTRY, the image is localhost/cnikit, and is
 // not pushed. Without ARCH, image builds for amd64 and arm64, or with PROGRAMS for this machine. deploy keeps the
 // earlier Helm values except uninstall, and skips its test after an uninstall or during an OnDelete rollout.
 //
 // It reads the credentials of registries from the files of "docker login" and "podman login".
+//
+// The e2e tier uses three more commands:
+//
+//	release registry ADDRESS                serves an empty registry on loopback, and prints its address
+//	release pack CLONE PROGRAMS IMAGE FILE  writes the image under any name, from programs that are built
+//	release assemble LIST FILE              writes the images that a JSON file describes
 package main
 
 import (
@@ -25,6 +30,7 @@ import (
 	"os/exec"
 	"os/signal"
 	"path/filepath"
+	"runtime"
 	"strings"
 	"syscall"
 )
@@ -69,11 +75,16 @@ func run(ctx context.Context, root string, args []string, stdout, stderr io.Writ
 		return err
 	case len(args) == 2 && args[0] == "registry":
 		return serve(ctx, args[1], stdout)
+	case len(args) == 5 && args[0] == "pack":
+		built := &job{root: args[1], programs: args[2], arch: runtime.GOARCH}
+		return built.writeImage(args[4], args[3], "")
+	case len(args) == 3 && args[0] == "assemble":
+		return assemble(args[1], args[2])
 	case len(args) > 1 && args[0] == "licenses":
 		return j.printLicenses(ctx, args[1:])
 	case len(args) == 0 || builds[args[0]] == nil:
 		return errors.New("usage: release dist|image|deploy FLAGS, release push FILE IMAGE, " +
-			"release licenses PACKAGE..., release registry ADDRESS")
+			"release licenses PACKAGE...; the package comment has the commands for tests")
 	}
 
 	if err := j.parseFlags(args[0], args[1:]); err != nil {
@@ -94,7 +105,7 @@ func (j *job) parseFlags(command string, args []string) error {
 	f.StringVar(&j.registry, "registry", "", "REGISTRY and path; the image is REGISTRY/cnikit")
 	if command != "dist" {
 		f.StringVar(&j.arch, "arch", "", "ARCH of the nodes, comma-separated")
-		f.StringVar(&j.programs, "programs", "", "directory with PROGRAMS that are already built, as for mkimage -bin")
+		f.StringVar(&j.programs, "programs", "", "directory with built PROGRAMS; with several ARCH, a subdirectory for each")
 	}
 	if command == "deploy" {
 		f.StringVar(&j.namespace, "namespace", "kube-system", "NAMESPACE of the agents")

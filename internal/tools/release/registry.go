@@ -51,7 +51,7 @@ func push(ctx context.Context, file, image string) (v1.Hash, error) {
 
 	content, digest, err := openImage(file, dir)
 	if err != nil {
-		return v1.Hash{}, fmt.Errorf("read image %s: %w; use an archive from mkimage or a release", file, err)
+		return v1.Hash{}, fmt.Errorf("read image %s: %w; use an archive from \"make image\" or a release", file, err)
 	}
 
 	err = remote.Push(tag, content, remote.WithContext(ctx), remote.WithAuthFromKeychain(authn.DefaultKeychain))

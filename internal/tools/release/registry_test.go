@@ -68,7 +68,7 @@ func TestPush(t *testing.T) {
 		_, err := push(t.Context(), file, address+"/cnikit")
 		require.ErrorContains(t, err, "write registry, path and tag")
 		_, err = push(t.Context(), filepath.Join(c.root, "LICENSE"), address+"/cnikit:v1")
-		require.ErrorContains(t, err, "an archive from mkimage")
+		require.ErrorContains(t, err, `an archive from "make image"`)
 	})
 }
 

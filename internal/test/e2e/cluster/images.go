@@ -4,7 +4,6 @@ import (
 	"context"
 	"fmt"
 	"maps"
-	"os"
 	"os/exec"
 	"path"
 	"path/filepath"
@@ -13,7 +12,7 @@ import (
 
 	"k8s.io/client-go/util/cert"
 
-	"github.com/cnikit/cnikit/examples/bridge-vxlan/deploy/image"
+	"github.com/cnikit/cnikit/internal/test/e2e/image"
 )
 
 const (
@@ -35,15 +34,10 @@ func (c *Cluster) images(ctx context.Context) ([]string, error) {
 		images = append(images, more...)
 	}
 	file := filepath.Join(c.home.Dir, "images.tar")
-	f, err := os.Create(file)
-	if err != nil {
+	if err := image.Write(ctx, file, images...); err != nil {
 		return nil, fmt.Errorf("make images: %w", err)
 	}
-	defer func() { _ = f.Close() }() // the second call has no effect
-	if err := image.WriteAll(f, images...); err != nil {
-		return nil, err
-	}
-	return append([]string{file}, c.options.Images...), f.Close()
+	return append([]string{file}, c.options.Images...), nil
 }
 
 // programImage returns an image with one static program.

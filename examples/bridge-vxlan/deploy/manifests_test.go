@@ -1,25 +1,29 @@
-package main
+package deploy
 
 import (
 	"encoding/json"
+	"io/fs"
+	"maps"
 	"net/netip"
 	"os"
 	"path/filepath"
 	"regexp"
+	"slices"
 	"strings"
 	"testing"
 
 	"github.com/stretchr/testify/require"
 
 	"github.com/cnikit/cnikit/cni/install"
+	"github.com/cnikit/cnikit/examples/bridge-vxlan/plugins"
 )
 
-// These tests compare the manifests with the image. Another test applies the manifests to a real
-// API server.
+// internal/tools/release compares the Dockerfile with the image that it writes, and internal/test/e2e applies the
+// manifests to a real API server.
 
 func manifest(t *testing.T, name string) string {
 	t.Helper()
-	text, err := os.ReadFile("../" + name)
+	text, err := os.ReadFile(name)
 	require.NoError(t, err)
 	return string(text)
 }
@@ -44,15 +48,17 @@ func commands(t *testing.T, text string) (found [][]string) {
 }
 
 func TestManifestsNameTheImage(t *testing.T) {
-	o, err := parse(nil, nil)
-	require.NoError(t, err)
+	dockerfile := manifest(t, "Dockerfile")
+	ref := matches(t, dockerfile, `docker build .* -t (\S+)`)[0]
+	entrypoint := matches(t, dockerfile, `^ENTRYPOINT \["(.*)"\]$`)[0]
+
 	for _, name := range []string{"cnikit.yaml", "uninstall.yaml"} {
 		text := manifest(t, name)
 		for _, image := range matches(t, text, `^ +image: (.*)$`) {
-			require.Equal(t, o.ref, image)
+			require.Equal(t, ref, image)
 		}
 		for _, command := range commands(t, text) {
-			require.Equal(t, imageOf(o).Entrypoint[0], command[0])
+			require.Equal(t, entrypoint, command[0])
 		}
 	}
 }
@@ -70,7 +76,7 @@ func TestInstructionsFitTheManifests(t *testing.T) {
 	}
 	require.Contains(t, uninstall, "\n        app.kubernetes.io/name: cnikit-uninstall\n")
 	for _, file := range matches(t, text, `-f "\$DEPLOY/([a-z.-]+)`) {
-		require.FileExists(t, "../"+file)
+		require.FileExists(t, file)
 	}
 }
 
@@ -83,25 +89,15 @@ func TestContainersLeaveTheirLastWords(t *testing.T) {
 	}
 }
 
-func TestDockerfileMakesTheSameImage(t *testing.T) {
-	text := manifest(t, "Dockerfile")
-	for _, name := range programs() {
-		require.Contains(t, text, " $from/"+name)
-	}
-	require.Equal(t, links(), matches(t, text, `^RUN ln -s cnikit-bridge /out/(.*)$`))
-	i := imageOf(options{version: "${VERSION}"})
-	var labels []string
-	for key, value := range i.Labels {
-		labels = append(labels, key+`="`+value+`"`)
-	}
-	require.ElementsMatch(t, labels, matches(t, text, `^LABEL (.*)$`))
-	require.Equal(t, []string{i.Files[0].Path}, matches(t, text, `^COPY LICENSE (.*)$`))
-	require.Equal(t, i.Env, matches(t, text, `^ENV (PATH=.*)$`))
-	entrypoint, err := json.Marshal(i.Entrypoint)
+// The Dockerfile names each plugin, and "make image" takes their names from the folders.
+func TestImagesHaveEveryPlugin(t *testing.T) {
+	all := slices.Collect(maps.Keys(plugins.All()))
+	links := matches(t, manifest(t, "Dockerfile"), `^RUN ln -s cnikit-bridge /out/(.*)$`)
+	require.ElementsMatch(t, all, append(links, "cnikit-bridge"))
+
+	folders, err := fs.Glob(os.DirFS(".."), "cnikit-*")
 	require.NoError(t, err)
-	require.Equal(t, []string{string(entrypoint)}, matches(t, text, `^ENTRYPOINT (.*)$`))
-	require.Equal(t, []string{"/out/ /bin/", "/" + otherLicenses + " /licenses/"},
-		matches(t, text, `^COPY --from=build (.*)$`))
+	require.ElementsMatch(t, append(all, "cnikit-agent", "cnikit-lab"), folders)
 }
 
 // template parses the template in the ConfigMap of a manifest, as the agent does.
@@ -162,13 +158,13 @@ func TestReferenceBridge(t *testing.T) {
 // A runtime refuses a container with mount propagation unless the node's mount is shared, and cannot create a missing
 // directory in /sys or /proc. An upgrade would replace a working agent by a pod that does not start.
 func TestManifestsStartOnEveryNode(t *testing.T) {
-	base, err := filepath.Glob("../*.yaml")
+	base, err := filepath.Glob("*.yaml")
 	require.NoError(t, err)
-	components, err := filepath.Glob("../components/*/*.yaml")
+	components, err := filepath.Glob("components/*/*.yaml")
 	require.NoError(t, err)
 	require.NotEmpty(t, components)
 	for _, path := range append(base, components...) {
-		name := filepath.ToSlash(path[len("../"):])
+		name := filepath.ToSlash(path)
 		require.Equal(t, name == "components/namespaces/kustomization.yaml",
 			strings.Contains(strings.ReplaceAll(manifest(t, name), "mountPropagation: None", ""), "mountPropagation"), name)
 	}
