@@ -1,8 +1,7 @@
 // Package firewall predicts the effect of the host's firewall on packets: it interprets the rules of other programs, in
 // nftables, iptables-nft and iptables-legacy.
 //
-// [Drops] finds the rule that drops one forwarded packet. [Firewall.Evaluate] handles many packets repeatedly, at a
-// cost that is limited on hosts with large rulesets. [Firewall.Admit] adds rules that override a drop policy,
-// for strangers only as far as the input chains accept them. [HasVirtualService] asks IPVS, which intercepts
-// packets without any rule.
+// [Firewall.Evaluate] finds the rules that drop packets, at a cost that is limited on hosts with large rulesets.
+// [Firewall.Admit] adds rules that override a drop policy, for strangers only as far as the input chains accept them.
+// [HasVirtualService] asks IPVS, which intercepts packets without any rule.
 package firewall
