@@ -54,7 +54,8 @@ func (r *race) add(b *testing.B, name string, spec *ebpf.CollectionSpec) {
 func (r *race) lap(b *testing.B, packet []byte) {
 	const runs = 20_000 // few, so that some laps are not interrupted
 	for _, name := range slices.Sorted(maps.Keys(r.programs)) {
-		took := datapathtest.Time(b, r.programs[name], packet, runs)
+		_, took, err := r.programs[name].Benchmark(packet, runs, nil)
+		require.NoError(b, err)
 		r.least[name] = min(r.least[name], float64(took.Nanoseconds()))
 	}
 }

@@ -72,7 +72,7 @@ func compareMaps(t *testing.T, plan *datapath.Plan, parts []randomPart, together
 	for i, p := range parts {
 		names := plan.Maps("entry", "owner", p.name)
 		for name, m := range p.alone.Maps {
-			if name == datapathtest.AloneVerdict || name == ".rodata" || m.Type() == ebpf.ProgramArray {
+			if name == random.AloneVerdict || name == ".rodata" || m.Type() == ebpf.ProgramArray {
 				continue
 			}
 			inDispatcher, ok := names[name]
@@ -117,7 +117,7 @@ func randomParts(t *testing.T, rng *rand.Rand, k kind) []randomPart {
 		p.spec = random.Collection(rng, o)
 		alone := p.spec
 		if o.Post {
-			alone = datapathtest.Alone(alone, random.Program)
+			alone = random.Alone(alone, random.Program)
 		}
 		p.alone = datapathtest.Load(t, alone)
 		parts = append(parts, p)
@@ -167,7 +167,7 @@ func requireHookErrors(t *testing.T, err error) {
 // runApart runs the programs separately, as the dispatcher would.
 func runApart(t *testing.T, k kind, parts []randomPart, packet []byte) datapathtest.Result {
 	run := func(p randomPart, verdict int32) int32 {
-		if m := p.alone.Maps[datapathtest.AloneVerdict]; m != nil {
+		if m := p.alone.Maps[random.AloneVerdict]; m != nil {
 			require.NoError(t, m.Put(uint32(0), verdict))
 		}
 		result := k.runs(t, p.alone.Programs[random.Program], packet)

@@ -1,7 +1,6 @@
 package datapathtest_test
 
 import (
-	"math"
 	"sync"
 	"testing"
 	"time"
@@ -9,7 +8,6 @@ import (
 	"github.com/cilium/ebpf"
 	"github.com/cilium/ebpf/asm"
 	"github.com/stretchr/testify/assert"
-	"github.com/stretchr/testify/require"
 
 	"github.com/cnikit/cnikit/datapath/datapathtest"
 	"github.com/cnikit/cnikit/internal/test/testenv"
@@ -88,41 +86,4 @@ func TestTraceWaits(t *testing.T) {
 	assert.Equal(t, []int32{7, 7, 7}, trace.Wait(t, 3))
 	later.Wait()
 	assert.Empty(t, trace.Wait(t, 0), "a trace is empty once taken")
-}
-
-// A run may be interrupted, so the test compares the shortest of several times.
-func TestTimeGrowsWithTheProgram(t *testing.T) {
-	testenv.BPF(t)
-	var long asm.Instructions
-	for range 4000 {
-		long = append(long, asm.Mov.Imm(asm.R0, 2), asm.HostTo(asm.BE, asm.R0, asm.DWord))
-	}
-	least := func(insns ...asm.Instruction) time.Duration {
-		program := datapathtest.Load(t, xdp(insns...)).Programs["entry"]
-		least := time.Duration(math.MaxInt64)
-		for range 20 {
-			least = min(least, datapathtest.Time(t, program, make([]byte, 14), 1000))
-		}
-		return least
-	}
-	assert.Less(t, least(asm.Mov.Imm(asm.R0, 2), asm.Return()), least(append(long, asm.Return())...))
-}
-
-// Alone passes the verdict in its map to the program.
-func TestAloneHandsOnTheVerdict(t *testing.T) {
-	testenv.BPF(t)
-	spec := &ebpf.CollectionSpec{Maps: map[string]*ebpf.MapSpec{}, Programs: map[string]*ebpf.ProgramSpec{"post": {
-		Name: "post", Type: ebpf.XDP, License: "MIT", Instructions: returnSecond(),
-	}}}
-	collection := datapathtest.Load(t, datapathtest.Alone(spec, "post"))
-	assert.Len(t, spec.Programs["post"].Instructions, 2, "the input was changed")
-	for _, verdict := range []int32{0, 2, 7} {
-		require.NoError(t, collection.Maps[datapathtest.AloneVerdict].Put(uint32(0), verdict))
-		assert.Equal(t, verdict, datapathtest.Run(t, collection.Programs["post"], make([]byte, 14)).Verdict)
-	}
-}
-
-func TestAloneTakesACollectionWithoutMaps(t *testing.T) {
-	alone := datapathtest.Alone(xdp(returnSecond()...), "entry")
-	assert.Contains(t, alone.Maps, datapathtest.AloneVerdict)
 }

@@ -9,7 +9,6 @@ import (
 	"strings"
 	"syscall"
 	"testing"
-	"time"
 
 	"github.com/cilium/ebpf"
 
@@ -62,17 +61,6 @@ func RunContext(t testing.TB, program *ebpf.Program, context any) Result {
 		t.Fatalf("run %v: %v", program, err)
 	}
 	return Result{Verdict: int32(verdict)}
-}
-
-// Time runs a program many times on a packet and returns the time of one run in whole nanoseconds.
-// If a signal interrupts the runs, they start again.
-func Time(t testing.TB, program *ebpf.Program, packet []byte, runs int) time.Duration {
-	t.Helper()
-	_, took, err := program.Benchmark(packet, runs, nil)
-	if err != nil {
-		t.Fatalf("time %v: %v", program, err)
-	}
-	return took
 }
 
 // LookupContext is the context of an sk_lookup program (struct bpf_sk_lookup in include/uapi/linux/bpf.h),

@@ -25,7 +25,7 @@ type Options struct {
 }
 
 // Collection returns a random program that the verifier accepts, in a collection with the maps and programs that it
-// uses. A program with Post can be loaded after [datapathtest.Alone].
+// uses. A program with Post can be loaded after [Alone].
 //
 // The program has loops, branches, several exits, and functions with and without BTF. It uses the stack
 // directly and by pointers, and maps by helper and by address. Its results depend only on its input and maps.

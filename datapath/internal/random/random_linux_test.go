@@ -6,6 +6,7 @@ import (
 	"testing"
 
 	"github.com/cilium/ebpf"
+	"github.com/cilium/ebpf/asm"
 	"github.com/stretchr/testify/assert"
 	"github.com/stretchr/testify/require"
 
@@ -36,7 +37,7 @@ func TestRandomProgramsLoad(t *testing.T) {
 				o.Statements = 1 + rng.IntN(30)
 				spec := random.Collection(rng, o)
 				if o.Post {
-					spec = datapathtest.Alone(spec, random.Program)
+					spec = random.Alone(spec, random.Program)
 				}
 				collection, err := ebpf.NewCollection(spec)
 				require.NoError(t, err, "seed %d, %d statements, post %v", seed, o.Statements, o.Post)
@@ -63,4 +64,21 @@ func TestRandomProgramsAreDeterministic(t *testing.T) {
 		verdicts[first.Verdict] = true
 	}
 	assert.Greater(t, len(verdicts), 4, "the programs return nearly always the same")
+}
+
+// Alone passes the verdict in its map to the program, also in a collection that had no maps.
+func TestAloneHandsOnTheVerdict(t *testing.T) {
+	testenv.BPF(t)
+	spec := &ebpf.CollectionSpec{Programs: map[string]*ebpf.ProgramSpec{"post": {
+		Name: "post", Type: ebpf.XDP, License: "MIT",
+		Instructions: asm.Instructions{asm.Mov.Reg(asm.R0, asm.R2), asm.Return()},
+	}}}
+
+	collection := datapathtest.Load(t, random.Alone(spec, "post"))
+	assert.Len(t, spec.Programs["post"].Instructions, 2, "the input was changed")
+
+	for _, verdict := range []int32{0, 2, 7} {
+		require.NoError(t, collection.Maps[random.AloneVerdict].Put(uint32(0), verdict))
+		assert.Equal(t, verdict, datapathtest.Run(t, collection.Programs["post"], make([]byte, 14)).Verdict)
+	}
 }

@@ -1,4 +1,4 @@
-package datapathtest
+package random
 
 import (
 	"github.com/cilium/ebpf"
