@@ -321,17 +321,6 @@ func (i Interface) SetVLANs(keep bool, vlans ...VLAN) error {
 // forwardingTimeout is slightly more than twice the longest forward delay of a bridge.
 const forwardingTimeout = 65 * time.Second
 
-// SpanningTree reports whether a spanning tree protocol of the kernel or of a daemon runs on the
-// bridge. The protocol prevents a new port from forwarding for twice the forward delay, half a
-// minute by default, which neither IFF_RUNNING nor IFF_LOWER_UP of the port shows.
-func (i Interface) SpanningTree() (bool, error) {
-	link, err := i.findBridge()
-	if err != nil {
-		return false, err
-	}
-	return i.in.conn.SpanningTree(link)
-}
-
 // WaitForwarding waits until the interface, a port of a bridge that is up at both ends,
 // passes frames: at once, or after twice the forward delay when a spanning tree protocol runs on
 // the bridge. It fails when ctx ends, and after 65 seconds.

@@ -2,7 +2,6 @@ package netif_test
 
 import (
 	"net"
-	"os/exec"
 	"sync"
 	"sync/atomic"
 	"testing"
@@ -12,7 +11,6 @@ import (
 	"golang.org/x/sys/unix"
 
 	"github.com/cnikit/cnikit/cni/netif"
-	"github.com/cnikit/cnikit/internal/test/testenv"
 )
 
 func TestEnsureBridge(t *testing.T) {
@@ -187,27 +185,4 @@ func TestPorts(t *testing.T) {
 		require.True(t, gone)
 	}
 	require.NotContains(t, node.names(t), "cni0")
-}
-
-func TestSpanningTree(t *testing.T) {
-	ip := testenv.Tool(t, "ip")
-	node := newSpace(t)
-	_, _, err := node.EnsureBridge(netif.Bridge{Name: "cni0"})
-	require.NoError(t, err)
-	node.addLink(t, "veth1")
-	for _, test := range []struct {
-		state string
-		on    bool
-	}{{"0", false}, {"1", true}, {"0", false}} {
-		require.NoError(t, node.ns.Do(func() error {
-			return exec.Command(ip, "link", "set", "cni0", "type", "bridge", "stp_state", test.state).Run()
-		}))
-		on, err := node.Named("cni0").SpanningTree()
-		require.NoError(t, err)
-		require.Equal(t, test.on, on)
-	}
-	_, err = node.Named("none").SpanningTree()
-	require.ErrorIs(t, err, netif.ErrNotFound)
-	_, err = node.Named("veth1").SpanningTree()
-	require.ErrorIs(t, err, netif.ErrWrongKind)
 }

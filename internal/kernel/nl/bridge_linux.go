@@ -26,13 +26,6 @@ type PortVLAN struct {
 	Default  bool // frames without a tag belong to it (PVID)
 }
 
-// SpanningTree reports whether a spanning tree protocol runs on a bridge, the kernel's
-// or a daemon's (IFLA_BR_STP_STATE). The library's bridge type has no field for it.
-func (c *Conn) SpanningTree(bridge netlink.Link) (bool, error) {
-	attrs, err := c.attrsOf("get spanning tree state of", bridge)
-	return int32At(attrs.Get(unix.IFLA_LINKINFO, nlsys.IFLA_INFO_DATA, nlsys.IFLA_BR_STP_STATE), 0) != 0, err
-}
-
 // SetVLANFiltering enables or disables the VLAN filter of a bridge. A kernel without the
 // filter returns EOPNOTSUPP.
 func (c *Conn) SetVLANFiltering(bridge netlink.Link, on bool) error {
