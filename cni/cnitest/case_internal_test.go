@@ -15,13 +15,19 @@ import (
 // TestEveryRuleForPluginsHasACaseOrAReason checks that rules are omitted only with a
 // reason.
 func TestEveryRuleForPluginsHasACaseOrAReason(t *testing.T) {
-	uncovered := map[int]bool{}
-	for _, u := range UncoveredRules() {
-		require.NotEmpty(t, u.Reason, "rule %d has no case and no reason: %s", u.Rule.Number, u.Rule.Text)
-		uncovered[u.Rule.Number] = true
+	covered := map[int]bool{}
+	for _, c := range allCases() {
+		for _, row := range c.Rows {
+			covered[row] = true
+		}
 	}
-	for i, f := range parseTable(rulesTable, 7) {
-		require.Equal(t, uncovered[i+1], f[6] != "", "rule %d needs either a case or a reason for its absence", i+1)
+
+	rows := parseTable(rulesTable, 7)
+	for i, r := range Rules() {
+		forPlugins := slices.ContainsFunc(r.Actors, func(actor string) bool { return actor != "runtime" })
+		uncovered := forPlugins && !covered[r.Number]
+		hasReason := rows[i][6] != ""
+		require.Equal(t, uncovered, hasReason, "rule %d needs either a case or a reason for its absence: %s", r.Number, r.Text)
 	}
 }
 

@@ -3,7 +3,6 @@ package cnitest
 import (
 	"cmp"
 	_ "embed" // for the table
-	"slices"
 	"strconv"
 	"strings"
 )
@@ -59,28 +58,4 @@ func SectionTitle(section string) string {
 		out = append(out, cmp.Or(titles[part], part))
 	}
 	return strings.Join(out, "; ")
-}
-
-// Uncovered is a plugin rule that no case tests.
-type Uncovered struct {
-	Rule   Rule
-	Reason string
-}
-
-// UncoveredRules returns the rules for any kind of plugin that no case tests, each with the reason.
-func UncoveredRules() (out []Uncovered) {
-	covered := map[int]bool{}
-	for _, c := range allCases() {
-		for _, row := range c.Rows {
-			covered[row] = true
-		}
-	}
-
-	for i, r := range Rules() {
-		forPlugins := slices.ContainsFunc(r.Actors, func(actor string) bool { return actor != "runtime" })
-		if forPlugins && !covered[r.Number] {
-			out = append(out, Uncovered{Rule: r, Reason: parseTable(rulesTable, 7)[i][6]})
-		}
-	}
-	return out
 }

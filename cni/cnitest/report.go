@@ -89,8 +89,8 @@ func (r *Report) Verdict() Verdict {
 	return Skipped
 }
 
-// Groups returns the groups in the order in which they were run.
-func (r *Report) Groups() []string {
+// groups returns the groups in the order in which they were run.
+func (r *Report) groups() []string {
 	var groups []string
 	for _, o := range r.Outcomes {
 		if !slices.Contains(groups, o.Group) {

@@ -16,7 +16,7 @@ import (
 func (r *Report) WriteJUnit(w io.Writer) error {
 	all := junitSuites{Name: "cnitest " + r.Plugin, junitTally: tally(r.Outcomes)}
 	all.Time = seconds(r.Took)
-	for _, group := range r.Groups() {
+	for _, group := range r.groups() {
 		all.Suites = append(all.Suites, r.junitSuite(group))
 	}
 

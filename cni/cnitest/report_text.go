@@ -65,11 +65,11 @@ func (t *textReport) head() {
 // groups writes a line for each group; with Verbose, also a line for each case.
 func (t *textReport) groups() {
 	width := 0
-	for _, group := range t.report.Groups() {
+	for _, group := range t.report.groups() {
 		width = max(width, len(group))
 	}
 
-	for _, group := range t.report.Groups() {
+	for _, group := range t.report.groups() {
 		outcomes := t.report.in(group)
 		fmt.Fprintf(t, "  %-*s%s\n", width, group, t.columns(outcomes))
 		if t.options.Verbose {
