@@ -7,7 +7,6 @@ type Table[K comparable, V any] interface {
 	reconcile.Target
 
 	Set(key K, value V)
-	Unset(key K)
 	Amend(changed map[K]V, missing []K)
 	Replace(desired map[K]V)
 	Synced() bool
