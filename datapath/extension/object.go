@@ -295,8 +295,6 @@ type changes struct {
 	variables map[string][]byte
 }
 
-func (c changes) any() bool { return len(c.sizes)+len(c.variables) > 0 }
-
 // readCode sets the collection of a service and the digest that identifies it.
 func (s *service) readCode() (err error) {
 	s.spec = &ebpf.CollectionSpec{}

@@ -83,13 +83,12 @@ func (s *service) prepare(ctx context.Context, w *wire.PrepareRequest) (_ *wire.
 
 	switch f := w.Features; {
 	case err != nil || s.server.Instrument != nil:
-	case f.GetObjects() && len(s.server.Object) > 0 && (f.Changes || !s.changes.any()):
+	case f.GetObjects() && len(s.server.Object) > 0:
 		response.Object, response.Digest = s.server.Object, s.code
 		response.Migrates = s.migrates()
 		response.Sizes, response.Variables = s.changes.sizes, s.changes.variables
 	case f.GetObjects() && !f.Slots:
-		err = errors.New("the host supports only linked hooks, so it cannot use Server.Spec: also set Object, " +
-			"and upgrade the host if it is older")
+		err = errors.New("the host supports only linked hooks, so it cannot use Server.Spec: also set Object")
 	case s.needsMapDir():
 		response.Digest = digest(s.code, s.process) // so that the host calls Instrument, which leads to the maps
 	default:
