@@ -266,8 +266,8 @@ func gc(ctx context.Context, r *request) error {
 // Cleanup removes the plugin's nftables table when a node is retired. While containers have mappings, it keeps the
 // table and returns [ErrInUse]. It works on the network namespace of the calling thread.
 //
-// It disables route_localnet where the plugin has enabled it. Earlier releases did not record that, so remove the
-// bridge first, or set its route_localnet to 0: without the table, its ports reach 127.0.0.1 of the node.
+// It disables route_localnet where the table notes that the plugin has enabled it. If a table has no such notes, remove
+// the bridge first, or set its route_localnet to 0: without the table, its ports reach 127.0.0.1 of the node.
 func Cleanup() error {
 	return ignoreUnsupported(withNode("", func(n node) error {
 		if err := n.closeLoopback(); err != nil {

@@ -8,7 +8,7 @@
 //   - turns on that bridge's options nf_call_iptables and nf_call_ip6tables, which Services need;
 //   - keeps the pods on the bridge from taking each other's traffic, see below;
 //   - restores the host-side links of [github.com/cnikit/cnikit/cni/ptp] pods, with their gateway addresses, routes and
-//     forwarding, and makes those of earlier releases answer ARP as new ones do, see [netif.Interface.AnswerARP];
+//     forwarding, and makes them answer ARP if their plugin did not, see [netif.Interface.AnswerARP];
 //   - keeps an unreachable route for each Pod CIDR, see below;
 //   - removes the gateways and routes of Pod CIDRs that the node no longer has, which cuts off their pods;
 //   - gives running pods the conflist's MTU, whichever plugin has set the alias of their links.

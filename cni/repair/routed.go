@@ -36,7 +36,7 @@ type routedPods struct {
 type faults string
 
 // onlyARP stands for links that lack nothing but the address of [netif.Interface.AnswerARP]. That is no drift, because
-// the plugins of earlier releases do not add it.
+// a link outlives the upgrade from a release whose plugin did not add it.
 const onlyARP faults = "some links would not answer ARP with arp_ignore=2"
 
 func newRoutedPods(network string) *routedPods {

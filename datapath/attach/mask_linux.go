@@ -32,7 +32,7 @@ func (m manifest) maskKeys(entrypoint string) (keys [2]string, shared bool) {
 	return [2]string{low, high}, hasLow && hasHigh
 }
 
-// maskBits returns the names of the bits in an entrypoint's masks. Manifests from earlier versions do not list them.
+// maskBits returns the names of the bits in an entrypoint's masks. A stored manifest may not list them.
 func (m manifest) maskBits(entrypoint string) []string {
 	return naming.MaskBits(m.hookIDs(entrypoint), m.MaskBits[entrypoint])
 }

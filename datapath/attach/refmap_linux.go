@@ -175,7 +175,7 @@ func (data *inheritedData) entriesAtLoad(key string, loaded *ebpf.Map) (refEntri
 	if data.kept[key] {
 		return data.refMaps[key].stored.Initial, nil
 	}
-	if isRedirect(loaded) { // earlier versions could not read its entries
+	if isRedirect(loaded) { // manifests of format 1 store no initial entries for it
 		return nil, nil
 	}
 	return readRefs(loaded)
@@ -235,8 +235,8 @@ func (t *refMap) spareWrites(to *ebpf.Map, loaded storedMap, old manifest) error
 	return nil
 }
 
-// initialEntries returns the old map's entries that date from its load; the new map has its own. Manifests from earlier
-// versions do not record them, so for those they are inferred from the new map.
+// initialEntries returns the old map's entries that date from its load; the new map has its own. If the stored
+// manifest does not record them, they are inferred from the new map.
 func (t *refMap) initialEntries(present, next refEntries, old manifest) refEntries {
 	initial := maps.Clone(present)
 	maps.DeleteFunc(initial, func(k string, id uint64) bool {

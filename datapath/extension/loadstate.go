@@ -64,7 +64,7 @@ func newLoadState(c *client, want *Attachment, before use) *loadState {
 	withoutContext, _ := wire.Codec{}.Marshal(st.request) // the gRPC call reports any error
 	st.shape = digest(want.Context.Kind, withoutContext)
 
-	// Changes stays out of the shape, so that entries cached by an earlier version still match.
+	// Changes stays out of the shape, so that entries that a host cached without it still match.
 	st.request.Features.Changes = true
 	st.request.AttachmentContext = want.Context.encode()
 	return st

@@ -138,7 +138,7 @@ func (s *service) writePinDir(own *ownMaps) error {
 
 	ids, err := mapIDs(own.maps)
 	for name, id := range ids {
-		file := pinPrefix + s.object.state[name] // as earlier versions of this package expect it
+		file := pinPrefix + s.object.state[name]
 		if present := bpf.PinnedMapID(filepath.Join(dir, file)); present != 0 && present != id {
 			file = fmt.Sprint(file, "-", id)
 		}

@@ -182,7 +182,7 @@ func (t *table) list(wanted func(*set) bool) (all []element, err error) {
 func fromKernel(s *set, members []nft.Element) []element {
 	elements := make([]element, len(members))
 	for i, m := range members {
-		m.Comment = quotable(m.Comment) // earlier releases kept quotes
+		m.Comment = quotable(m.Comment) // an element that is still in the kernel may have quotes
 		elements[i] = element{set: s, Element: m}
 	}
 	return elements

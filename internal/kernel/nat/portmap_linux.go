@@ -334,7 +334,7 @@ func (p *PortMap) Repair(h Host) error {
 	if err != nil || noted || h.Open == "" {
 		return err
 	}
-	return p.NoteOpened(h.Open) // the note was lost with the table, or an earlier release did not make it
+	return p.NoteOpened(h.Open) // the note was lost with the table, or the table was written without one
 }
 
 // portSets are the sets of one IP family. Except in clients, all keys end with a protocol and a host port.

@@ -54,7 +54,7 @@ func (t *table) Faults(h Host) (Faults, error) {
 }
 
 // Repair restores the rules and the recorded elements of running attachments, removes the elements of dead ones,
-// and records the attachments of earlier releases. The caller holds the lock of the node.
+// and records the attachments that have elements but no record. The caller holds the lock of the node.
 func (t *table) Repair(h Host) error { return t.repair(h, false) }
 
 // repair implements Repair. If needed is set, it creates a missing table even if there are no elements to restore.
