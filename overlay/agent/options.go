@@ -25,6 +25,7 @@ import (
 	"github.com/cnikit/cnikit/overlay/agent/internal/flannel"
 	"github.com/cnikit/cnikit/overlay/agent/internal/gc"
 	"github.com/cnikit/cnikit/overlay/agent/internal/host"
+	"github.com/cnikit/cnikit/overlay/agent/internal/pods"
 	"github.com/cnikit/cnikit/overlay/agent/internal/probe"
 	"github.com/cnikit/cnikit/overlay/agent/internal/text"
 	"github.com/cnikit/cnikit/overlay/agent/internal/underlay"
@@ -52,7 +53,7 @@ type options struct {
 	acceptForward            bool
 	keepPlugin               bool
 	pluginByDefault          bool // the program has left Conflist.Plugin empty
-	choice                   pluginChoice
+	choice                   pods.Choice
 	tracking                 string
 
 	httpAddress, socket string
@@ -184,6 +185,29 @@ func (o *options) configureFeatures() (ignored, err error) {
 	return ignored, nil
 }
 
+// choosePlugin sets the node's plugin. It can be called again after other options have changed.
+func (o *options) choosePlugin() {
+	if o.Conflist.Plugin == o.choice.Plugin { // the result of an earlier call
+		o.Conflist.Plugin = o.choice.Requested
+	}
+
+	files, _ := o.fileSettings() // loadFiles reports the error
+	o.choice = pods.Choose(pods.Request{
+		Files: files, Backend: o.Backend, Filter: o.Filter,
+		Keep: o.keepPlugin, Migrating: o.flannel != "", ForAgent: o.hasRunFlags,
+		Standalone: o.Source == nil && o.pluginByDefault && !o.given("plugin"),
+	})
+	o.Conflist.Plugin = o.choice.Plugin
+}
+
+// flagsAsGiven returns the command's flags, with the value of -plugin from before the choice.
+func (o *options) flagsAsGiven() string {
+	o.Conflist.Plugin = o.choice.Requested
+	defer func() { o.Conflist.Plugin = o.choice.Plugin }()
+
+	return o.flags.String()
+}
+
 // configureByDefaults is configure for a command that lacks the features' flags. The command's own flags win, because
 // they may repeat what a feature's flag has set in the running agent. The error is a feature's, and is not fatal.
 func (o *options) configureByDefaults(f *cli.Flags) error {
@@ -215,7 +239,7 @@ func (o *options) loadFiles(ctx context.Context) (err error) {
 		return err
 	}
 	o.Executables.From = o.files.From
-	o.files.RefusesBridge = o.refusesBridge()
+	o.files.RefusesBridge = o.choice.RefusesBridge(o.files)
 
 	log := slog.New(slog.DiscardHandler) // the other commands print results, not a log
 	if command := o.flags.Name(); command == "run" || command == "install" {

@@ -23,6 +23,7 @@ import (
 	"github.com/cnikit/cnikit/overlay"
 	"github.com/cnikit/cnikit/overlay/agent/internal/conflist"
 	"github.com/cnikit/cnikit/overlay/agent/internal/host"
+	"github.com/cnikit/cnikit/overlay/agent/internal/pods"
 	"github.com/cnikit/cnikit/overlay/agent/internal/status"
 	"github.com/cnikit/cnikit/overlay/agent/internal/text"
 	"github.com/cnikit/cnikit/overlay/agent/internal/underlay"
@@ -80,7 +81,7 @@ type agent struct {
 	receiving    bool               // the backend's essential targets had converged at the last refresh
 	refreshed    time.Time          // of the last refresh
 	postponed    bool               // a timer will cause the next one
-	stranded     strandedPods
+	stranded     pods.Stranded
 	excuses      status.Excuses
 }
 
@@ -124,7 +125,7 @@ func newAgent(ctx context.Context, o *options, dry bool) (*agent, error) {
 	cache.OnError = func(err error) { a.advise("cache", text.Findings(codes.CacheError, cache.Path, err)) }
 	cache.SourceDown = a.sourceDown
 	cache.EndGrace = endGrace
-	if !dry && o.Source != nil && !a.hasPods(ctx) {
+	if !dry && o.Source != nil && !pods.AnyRunning(ctx, o.files) {
 		cache.Wait = rejoinPatience
 	}
 
@@ -162,7 +163,7 @@ func (a *agent) addTargets(ctx context.Context) (err error) {
 	a.description = a.backend.Describe()
 
 	a.pods = repair.NewKeeper(repair.Config{Network: o.Network, Bridge: o.files.UsedBridge()})
-	a.pods.PodNames = func() map[string]string { return podNames(o.files) }
+	a.pods.PodNames = func() map[string]string { return pods.Names(o.files) }
 	if a.rules, err = o.newRulesKeeper(); err != nil {
 		return err
 	}
@@ -323,7 +324,7 @@ func (a *agent) runParts(ctx, running context.Context) error {
 
 // prepare reads the state of the host that the first topology depends on.
 func (a *agent) prepare(ctx context.Context) error {
-	if err := a.opts.confirmPlugin(); err != nil {
+	if err := a.opts.choice.Confirm(a.opts.files); err != nil {
 		return err
 	}
 

@@ -13,6 +13,7 @@ import (
 	"github.com/cnikit/cnikit/cni/netif"
 	"github.com/cnikit/cnikit/overlay/agent/internal/conflist"
 	"github.com/cnikit/cnikit/overlay/agent/internal/host"
+	"github.com/cnikit/cnikit/overlay/agent/internal/pods"
 )
 
 // hasSuccessor reports whether the runtime has another network, and the pods that need our conflist can be told from
@@ -32,7 +33,7 @@ func (r removal) hasSuccessor() bool {
 // recordedLinks returns the names of the links that the network's notices and leases stand for. They identify a pod
 // whose link has lost its alias. The links of stale ones don't exist.
 func (r removal) recordedLinks(ctx context.Context) ([]string, error) {
-	names := slices.Collect(maps.Keys(podNames(r.files)))
+	names := slices.Collect(maps.Keys(pods.Names(r.files)))
 	leases, err := host.Leases(ctx, r.DataDir, r.Network)
 	for _, lease := range leases {
 		names = append(names, netif.HostName(lease.Owner.ContainerID, lease.Owner.IfName))

@@ -1,7 +1,9 @@
-package agent
+package pods
 
 import (
 	"cmp"
+	"os"
+	"path/filepath"
 	"testing"
 
 	"github.com/stretchr/testify/assert"
@@ -9,6 +11,7 @@ import (
 
 	"github.com/cnikit/cnikit/cni"
 	"github.com/cnikit/cnikit/cni/ptp"
+	"github.com/cnikit/cnikit/overlay/agent/internal/conflist"
 )
 
 func TestAutoPicksOnlyAPluginOfTheProgram(t *testing.T) {
@@ -31,15 +34,17 @@ func TestAutoPicksOnlyAPluginOfTheProgram(t *testing.T) {
 			plugins[kind] = ptp.Plugin().Handler()
 		}
 
-		o := newOptions(Config{
-			Program: "mine", Node: "a", Network: "limits", Backend: plain{}, Plugins: plugins,
-			Conflist:    Conflist{Dir: t.TempDir(), Bridge: "absent"},
-			Executables: Executables{Dir: t.TempDir(), From: linksToSelf(t, c.files...)},
-		}, t.Output(), t.Output())
-		require.NoError(t, configureRun(t, o), name)
+		from := t.TempDir()
+		for _, kind := range c.files {
+			require.NoError(t, os.WriteFile(filepath.Join(from, kind), nil, 0o755))
+		}
 
+		r := Request{Files: conflist.Settings{
+			Program: "mine", Network: "limits", Dir: t.TempDir(), Name: "10-limits.conflist",
+			BinDir: t.TempDir(), From: from, Builtin: plugins,
+		}}
 		for _, suitsTheKernel := range []string{"bridge", "ptp"} {
-			got := o.limitChoice(pluginChoice{plugin: suitsTheKernel}).plugin
+			got := r.limitChoice(Choice{Plugin: suitsTheKernel}).Plugin
 			assert.Equal(t, cmp.Or(c.only, suitsTheKernel), got, name)
 		}
 	}
