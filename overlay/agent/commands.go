@@ -4,12 +4,9 @@ import (
 	"cmp"
 	"context"
 	"encoding/json"
-	"errors"
 	"flag"
 	"fmt"
 	"io"
-	"io/fs"
-	"net/netip"
 	"os"
 	"strings"
 
@@ -103,83 +100,6 @@ func (o *options) agentFlags(ctx context.Context, given map[string]string) []str
 		return v.Flags
 	}
 	return append([]string{"-node=" + v.Node}, v.Flags...)
-}
-
-func installCommand(o *options) cli.Command {
-	var podCIDRs cli.Prefixes
-	return cli.Command{
-		Name: "install", Usage: "[flags]",
-		About: "install the plugins, and optionally a conflist, once",
-		Text: `
-Atomically copies each of the conflist's plugins to the runtime's plugin directory, skipping
-identical files. A file that belongs to another program is kept and reported as an error. The
-old plugins are replaced only if all new ones answer VERSION. The loopback plugin, which
-containerd needs, is installed only if no other program provides it.
-
-With -pod-cidrs it also writes a conflist, for a host without an agent. If that file exists and
-is not this network's conflist, nothing is installed.`,
-		Flags: func(f *cli.Flags) {
-			e := &o.Executables
-			f.Group(pluginsTitle, o.executablesFlag, func(f *flag.FlagSet) {
-				cli.PathVar(f, &e.Dir, "bin-dir", cmp.Or(e.Dir, host.DefaultBinDir), "the runtime's plugin `directory`")
-				f.BoolVar(&o.files.Replace, "replace", false, "replace files of other programs, except loopback")
-			})
-			f.Group(podsTitle, o.nameFlags, o.contentFlags, func(f *flag.FlagSet) {
-				f.Var(&podCIDRs, "pod-cidrs",
-					"write a conflist with these pod `prefixes`, such as 10.1.2.0/24,fd00:1:2::/64")
-				f.Var((*cli.Number)(&o.MTU), "mtu", "pod MTU in `bytes` (default: the plugin's)")
-				cli.PathVar(f, &o.StatusFile, "status-file", "",
-					"`file` under /run that STATUS reads; an agent must maintain it (default: none)")
-				f.StringVar(&o.files.Device, "device", "", "`name` of a device without which STATUS fails (default: none)")
-			})
-		},
-		Run: func(ctx context.Context, f *cli.Flags) error {
-			statusFile := o.StatusFile
-			ignored := o.configureByDefaults(f)
-			o.StatusFile = statusFile // features must not set it: only the flag promises that an agent maintains the file
-
-			if err := o.loadFiles(ctx); err != nil {
-				return err
-			}
-			if err := o.validateInstall(podCIDRs); err != nil {
-				return err
-			}
-			if ignored != nil {
-				o.Log.Warn("a feature is not configured, so its settings may be missing", "error", ignored)
-			}
-
-			err := o.files.Install(ctx, podCIDRs, o.MTU, o.Log)
-			if errors.Is(err, fs.ErrPermission) {
-				return fmt.Errorf("%w; run as root, or as the owner of the directories", err)
-			}
-			return err
-		},
-	}
-}
-
-// validateInstall checks the flags of install. It rejects the conflist's flags if no conflist will be written.
-func (o *options) validateInstall(podCIDRs []netip.Prefix) error {
-	if err := cli.Absolute("-bin-dir", o.Executables.Dir); err != nil {
-		return err
-	}
-
-	for _, name := range []string{
-		"network", "bridge", "conf-dir", "conflist", "data-dir", "disable-gc", "mtu", "status-file", "device",
-	} {
-		if len(podCIDRs) == 0 && o.given(name) {
-			return fmt.Errorf("-%s: applies only to a conflist, which needs -pod-cidrs; set that too, or omit this flag", name)
-		}
-	}
-
-	renders := func() (err error) {
-		err = o.files.BadTemplate
-		if err == nil && len(podCIDRs) > 0 {
-			_, err = o.files.Render(podCIDRs, o.MTU)
-		}
-		return err
-	}
-	return firstError(o.validateExecutables, o.validateStatus, o.files.ValidateName,
-		func() error { return o.files.Validate(podCIDRs, o.MTU) }, renders, o.files.ValidateBridge)
 }
 
 func statusCommand(o *options) cli.Command {

@@ -12,9 +12,7 @@ import (
 	"github.com/cnikit/cnikit/internal/wait"
 	"github.com/cnikit/cnikit/overlay"
 	"github.com/cnikit/cnikit/overlay/agent/internal/flannel"
-	"github.com/cnikit/cnikit/overlay/agent/internal/host"
 	"github.com/cnikit/cnikit/overlay/agent/internal/text"
-	"github.com/cnikit/cnikit/overlay/agent/internal/web"
 	"github.com/cnikit/cnikit/overlay/filter"
 	"github.com/cnikit/cnikit/overlay/internal/hostnet"
 	"github.com/cnikit/cnikit/reconcile"
@@ -26,11 +24,6 @@ const flannelPause = 100 * time.Millisecond
 func (o *options) flannelFlag(f *flag.FlagSet) {
 	f.Var(&o.flannel, "flannel", "`step` of a live migration: beside uses flannel's routes, bypass uses ours, remove "+
 		"deletes flannel from the node; see "+flannel.Page)
-}
-
-func (o *options) handBackFlag(f *flag.FlagSet) {
-	f.Var(&o.flannel, "flannel", "migration `step` to roll back to: "+
-		"beside hands running pods and their bridge back to flannel; the plugins and host ports are kept while our pods run")
 }
 
 func (o *options) flannelConfig() flannel.Config {
@@ -149,37 +142,4 @@ func (a *agent) withoutFlannel(found reconcile.Findings) reconcile.Findings {
 	return slices.DeleteFunc(found, func(f reconcile.Finding) bool {
 		return a.migrating.Load() && hostnet.DuplicateRoute(f).IsValid()
 	})
-}
-
-// handBack is uninstall on a node whose pods continue with flannel. It can be repeated after any error.
-func (r removal) handBack(ctx context.Context) error {
-	c := r.flannelConfig()
-	if err := errors.Join(c.CanHandBack(), r.foreignConflist()); err != nil {
-		return fmt.Errorf("nothing is removed: %w", err)
-	}
-
-	defer r.printRemoved(r.inventory())
-	if err := r.files.Remove(ctx); err != nil {
-		return err
-	}
-	if !wait.Sleep(ctx, lateADD) {
-		return ctx.Err()
-	}
-
-	err := errors.Join(c.HandBack(ctx), r.removeBackend(ctx), r.removeRepairs(ctx),
-		host.RemoveFile(ctx, r.StatusFile), web.RemoveDeadSocket(r.socket), r.removeState(ctx))
-	links, listErr := host.Links()
-	if err := errors.Join(err, listErr); err != nil {
-		return err
-	}
-
-	if pods := host.CountPods(r.Network, links); pods > 0 { // CRI-O deletes a pod with the plugins of its ADD
-		fmt.Fprintf(r.stdout, "kept plugins and host ports for %d pods; run this again when they are gone\n", pods)
-		return nil
-	}
-	const bridgeGone = true // it is flannel's again
-	if err := r.removeRules(ctx, bridgeGone); err != nil || r.Executables.Dir == "" {
-		return err
-	}
-	return r.files.RemoveExecutables(ctx)
 }

@@ -11,7 +11,7 @@ import (
 	"github.com/stretchr/testify/require"
 
 	"github.com/cnikit/cnikit/cni/install"
-	"github.com/cnikit/cnikit/overlay/agent"
+	"github.com/cnikit/cnikit/overlay/agent/internal/uninstall"
 )
 
 func TestUninstallRemovesEverything(t *testing.T) {
@@ -209,7 +209,7 @@ func TestUninstallGivesWayToAPodThatIsBeingAttached(t *testing.T) {
 		done <- h.uninstall(t, exitFailed)
 	}()
 	awaitNoFile(t, h.conflist())
-	time.Sleep(agent.LateADD) // another process holds the lock for longer than uninstall waits for late pods
+	time.Sleep(uninstall.LateADD) // another process holds the lock for longer than uninstall waits for late pods
 	unlock()
 	require.NoError(t, <-added)
 	assert.Regexp(t, `^cnikit-agent: nothing is removed: pods .*conflist.*: 1 .*interfaces .*"cnikit" .*attached, such as \w+`+deleteThePods, <-done)

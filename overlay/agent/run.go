@@ -164,7 +164,8 @@ func (a *agent) addTargets(ctx context.Context) (err error) {
 
 	a.pods = repair.NewKeeper(repair.Config{Network: o.Network, Bridge: o.files.UsedBridge()})
 	a.pods.PodNames = func() map[string]string { return pods.Names(o.files) }
-	if a.rules, err = o.newRulesKeeper(); err != nil {
+	a.rules, err = rules.NewKeeper(rules.Config{Network: o.Network, Bridge: o.Conflist.Bridge, Dir: o.files.RulesDir()})
+	if err != nil {
 		return err
 	}
 
@@ -209,10 +210,6 @@ func explainFilter(err error) error {
 	open.Fix = "set its UDP port or IP protocol in Description.Packets, " +
 		"or set -source-filter=false to leave the tunnel open to all hosts and pods"
 	return fmt.Errorf("configure filter: %w", open)
-}
-
-func (o *options) newRulesKeeper() (*rules.Keeper, error) {
-	return rules.NewKeeper(rules.Config{Network: o.Network, Bridge: o.Conflist.Bridge, Dir: o.files.RulesDir()})
 }
 
 func (a *agent) newSource() (overlay.Source, error) {

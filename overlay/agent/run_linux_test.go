@@ -1,7 +1,6 @@
 package agent
 
 import (
-	"context"
 	"errors"
 	"log/slog"
 	"os"
@@ -9,7 +8,6 @@ import (
 	"slices"
 	"strings"
 	"testing"
-	"testing/synctest"
 	"time"
 
 	"github.com/stretchr/testify/assert"
@@ -150,19 +148,6 @@ func TestReadyForPods(t *testing.T) {
 	require.NoError(t, ready("eth0", status.Facts{}))
 	require.Equal(t, errors.New("no plugins"), ready("eth0", status.Facts{NotReady: noPlugins}))
 	require.Equal(t, cni.CodeLimitedConnectivity, cni.AsError(ready("absent", status.Facts{NotReady: noPlugins})).Code)
-}
-
-func TestTheWaitForLatePodsEndsWithItsContext(t *testing.T) {
-	n := newTestNode(t)
-	synctest.Test(t, func(t *testing.T) {
-		const after = lateADD/2 + pollInterval/2
-		ctx, cancel := context.WithTimeout(t.Context(), after)
-		defer cancel()
-		began := time.Now()
-		err := n.Do(func() error { return removal{options: &options{}}.awaitPods(ctx) })
-		require.ErrorIs(t, err, context.DeadlineExceeded)
-		require.Equal(t, after, time.Since(began))
-	})
 }
 
 func TestABridgeOfAnotherNetworkStays(t *testing.T) {

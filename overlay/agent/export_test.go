@@ -1,4 +1,0 @@
-package agent
-
-// LateADD is how long uninstall waits for a pod whose ADD has already read the conflist.
-const LateADD = lateADD
