@@ -64,7 +64,7 @@ func (o *options) inherit(c cli.Command, own func(*flag.FlagSet)) cli.Command {
 	c.Flags = func(f *cli.Flags) {
 		o.runFlags(f)
 		f.Hide()
-		f.Group(ownTitle, own)
+		f.Group(cli.OwnTitle, own)
 	}
 	return c
 }
@@ -115,7 +115,7 @@ agent does not answer, it prints the status file and fails.
 "degraded" in the first line means that the node is ready but /readyz/strict fails: the agent
 has not reached its sources yet, or some new pods cannot start.`,
 		Flags: func(f *cli.Flags) {
-			f.Group(ownTitle, o.statusFlag, o.socketFlag, func(f *flag.FlagSet) {
+			f.Group(cli.OwnTitle, o.statusFlag, o.socketFlag, func(f *flag.FlagSet) {
 				f.BoolVar(&asJSON, "json", false, "print JSON, including details of optional features")
 				f.BoolVar(&brief, "brief", false, "omit the tables, which grow with the cluster")
 			})
@@ -194,7 +194,7 @@ func readyCommand(o *options) cli.Command {
 		Text: `
 Exits silently with 0 if the status file shows that pods can be attached; otherwise prints the
 reason and exits with 1. Use it for probes in an image without a shell.`,
-		Flags: func(f *cli.Flags) { f.Group(ownTitle, o.statusFlag) },
+		Flags: func(f *cli.Flags) { f.Group(cli.OwnTitle, o.statusFlag) },
 		Run: func(_ context.Context, f *cli.Flags) error {
 			_ = o.configureByDefaults(f) // run reports it
 			if o.StatusFile == "" {
@@ -204,20 +204,6 @@ reason and exits with 1. Use it for probes in an image without a shell.`,
 				return err
 			}
 			return status.Ready(o.StatusFile)
-		},
-	}
-}
-
-func waitCommand() cli.Command {
-	return cli.Command{
-		Name:  "wait",
-		About: "sleep until stopped, for the uninstall pods",
-		Text: `
-Sleeps until stopped, then exits with 0. It keeps a DaemonSet's pod running after its work is
-done, because the image has no sleep command.`,
-		Run: func(ctx context.Context, _ *cli.Flags) error {
-			<-ctx.Done()
-			return nil
 		},
 	}
 }
@@ -274,7 +260,7 @@ func (i *Invocation) Get(ctx context.Context, page string, into any) error {
 func (o *options) command(c Command) cli.Command {
 	line := cli.Command{
 		Name: c.Name, Usage: "[flags]", About: c.About, Text: c.Help,
-		Flags: func(f *cli.Flags) { f.ProgramGroup(ownTitle, c.Flags) },
+		Flags: func(f *cli.Flags) { f.ProgramGroup(cli.OwnTitle, c.Flags) },
 		Run:   func(ctx context.Context, _ *cli.Flags) error { return c.Run(ctx, o.stdout) },
 	}
 	if c.Execute == nil {
@@ -284,8 +270,8 @@ func (o *options) command(c Command) cli.Command {
 	line.Usage = "[flags] " + strings.Join(c.Arguments, " ")
 	line.Arguments = c.Arguments
 	line.Flags = func(f *cli.Flags) {
-		f.ProgramGroup(ownTitle, c.Flags)
-		f.Group(ownTitle, o.statusFlag, o.socketFlag)
+		f.ProgramGroup(cli.OwnTitle, c.Flags)
+		f.Group(cli.OwnTitle, o.statusFlag, o.socketFlag)
 	}
 	line.Run = func(ctx context.Context, f *cli.Flags) error {
 		o.applyCommonFlags(f)

@@ -20,6 +20,7 @@ import (
 	"github.com/cnikit/cnikit/overlay"
 	"github.com/cnikit/cnikit/overlay/agent/internal/cli"
 	"github.com/cnikit/cnikit/overlay/agent/internal/conflist"
+	"github.com/cnikit/cnikit/overlay/agent/internal/echo"
 	"github.com/cnikit/cnikit/overlay/filter"
 )
 
@@ -185,7 +186,7 @@ func (o *options) program() cli.Program {
 		Name: o.Program, About: "keeps the pod network of one node in sync with the list of nodes.",
 		Commands: []cli.Command{
 			runCommand(o), installCommand(o), uninstallCommand(o), statusCommand(o), planCommand(o), checkCommand(o),
-			gcCommand(o), readyCommand(o), waitCommand(), echoCommand(o), versionCommand(o),
+			gcCommand(o), readyCommand(o), echo.WaitCommand(), echo.Command(o.stdout), versionCommand(o),
 		},
 		Stdout: o.stdout, Stderr: o.stderr,
 	}

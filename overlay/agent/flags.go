@@ -25,7 +25,6 @@ const (
 	monitoringTitle = "Status, monitoring and log"
 	gcTitle         = "Forgotten pods"
 	timingTitle     = "Timing"
-	ownTitle        = "Flags"
 )
 
 // runFlags defines the flags of run.
@@ -55,7 +54,7 @@ func (o *options) runFlags(f *cli.Flags) {
 	f.Group(timingTitle, o.timingFlags)
 
 	for _, feature := range o.Features {
-		f.ProgramGroup(cmp.Or(feature.Title, feature.Name, ownTitle), feature.Flags)
+		f.ProgramGroup(cmp.Or(feature.Title, feature.Name, cli.OwnTitle), feature.Flags)
 	}
 }
 

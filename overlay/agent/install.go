@@ -129,7 +129,7 @@ which network a pod belongs to.`,
 }
 
 func (o *options) uninstallFlags(f *cli.Flags) {
-	f.Group(ownTitle, o.nameFlags, o.cacheFlag, o.socketFlag, o.handBackFlag, func(f *flag.FlagSet) {
+	f.Group(cli.OwnTitle, o.nameFlags, o.cacheFlag, o.socketFlag, o.handBackFlag, func(f *flag.FlagSet) {
 		e := &o.Executables
 		cli.PathVar(f, &e.Dir, "bin-dir", cmp.Or(e.Dir, host.DefaultBinDir),
 			"`directory` with the installed plugins; empty: leave them there")
@@ -141,7 +141,7 @@ func (o *options) uninstallFlags(f *cli.Flags) {
 
 	o.setFeatureDefaults()
 	for _, feature := range o.Features {
-		f.ProgramGroup(cmp.Or(feature.Title, feature.Name, ownTitle), feature.UninstallFlags)
+		f.ProgramGroup(cmp.Or(feature.Title, feature.Name, cli.OwnTitle), feature.UninstallFlags)
 	}
 }
 

@@ -22,6 +22,9 @@ const (
 	// For explain, the connection is denied, or with -expect the verdict is not the expected one.
 )
 
+// OwnTitle is the heading of the flags that belong to no other group.
+const OwnTitle = "Flags"
+
 // Findings is the error of a command that worked, and has printed something that needs attention.
 type Findings string
 

@@ -1,4 +1,5 @@
-// Package echo is the server and the client in the test pods of kubectl-cnikit.
+// Package echo has the commands that stand in for tools which the agent's image lacks: echo, the server and the client
+// in the test pods of kubectl-cnikit, and wait, which keeps an uninstall pod running.
 package echo
 
 import (

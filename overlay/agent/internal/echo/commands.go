@@ -1,17 +1,18 @@
-package agent
+package echo
 
 import (
 	"context"
 	"encoding/json"
 	"flag"
+	"io"
 	"time"
 
 	"github.com/cnikit/cnikit/overlay/agent/internal/cli"
-	"github.com/cnikit/cnikit/overlay/agent/internal/echo"
 	"github.com/cnikit/cnikit/overlay/agent/internal/text"
 )
 
-func echoCommand(o *options) cli.Command {
+// Command returns the command echo.
+func Command(stdout io.Writer) cli.Command {
 	var listen, to, resolve string
 	var api bool
 	var timeout time.Duration
@@ -25,7 +26,7 @@ each address of -to, exchanges small and full-size packets, looks up each name o
 prints the results as JSON; a failed attempt is a result, not an error. It needs no privileges
 and changes nothing on the node.`,
 		Flags: func(f *cli.Flags) {
-			f.Group(ownTitle, func(f *flag.FlagSet) {
+			f.Group(cli.OwnTitle, func(f *flag.FlagSet) {
 				f.StringVar(&listen, "listen", "", "serve on these comma-separated `addresses`, such as :8080")
 				f.StringVar(&to, "to", "", "connect to these comma-separated `addresses`, such as 10.244.1.5:8080")
 				f.StringVar(&resolve, "resolve", "", "look up these comma-separated DNS `names`")
@@ -41,14 +42,29 @@ and changes nothing on the node.`,
 				return cli.Invalid("-listen", listen, "exactly one of server and client mode is required",
 					"set -listen for a server, or -to, -resolve or -api for a client")
 			case listen != "":
-				return echo.Serve(ctx, text.List(listen), timeout)
+				return Serve(ctx, text.List(listen), timeout)
 			}
 
-			results := echo.Try(ctx, text.List(to), text.List(resolve), timeout)
+			results := Try(ctx, text.List(to), text.List(resolve), timeout)
 			if api {
-				results["api"] = echo.TryAPI(ctx, timeout)
+				results["api"] = TryAPI(ctx, timeout)
 			}
-			return json.NewEncoder(o.stdout).Encode(results)
+			return json.NewEncoder(stdout).Encode(results)
+		},
+	}
+}
+
+// WaitCommand returns the command wait.
+func WaitCommand() cli.Command {
+	return cli.Command{
+		Name:  "wait",
+		About: "sleep until stopped, for the uninstall pods",
+		Text: `
+Sleeps until stopped, then exits with 0. It keeps a DaemonSet's pod running after its work is
+done, because the image has no sleep command.`,
+		Run: func(ctx context.Context, _ *cli.Flags) error {
+			<-ctx.Done()
+			return nil
 		},
 	}
 }
