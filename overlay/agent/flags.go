@@ -9,6 +9,7 @@ import (
 	"time"
 
 	"github.com/cnikit/cnikit/overlay/agent/internal/cli"
+	"github.com/cnikit/cnikit/overlay/agent/internal/flannel"
 	"github.com/cnikit/cnikit/overlay/agent/internal/host"
 	"github.com/cnikit/cnikit/overlay/agent/internal/text"
 )
@@ -77,6 +78,11 @@ func (o *options) graceFlag(f *flag.FlagSet) {
 	o.cache.Grace = 15 * time.Minute
 	f.Var((*cli.Interval)(&o.cache.Grace), "tunnel-grace", "after the port or VNI changes, "+
 		"assume for this `duration` that nodes which advertise neither still use the old values; needs -cache-file")
+}
+
+func (o *options) flannelFlag(f *flag.FlagSet) {
+	f.Var(&o.flannel, "flannel", "`step` of a live migration: beside uses flannel's routes, bypass uses ours, remove "+
+		"deletes flannel from the node; see "+flannel.Page)
 }
 
 // nameFlags defines the flags that select a conflist.

@@ -26,7 +26,7 @@ func (a *agent) reclaimLeases(ctx context.Context) error {
 func (a *agent) reclaimUntilFree(ctx context.Context) {
 	const part = "leases"
 	const firstPause, longestPause = 3 * time.Second, 30 * time.Second
-	defer a.advise(part, nil)
+	defer a.faults.Advise(part, nil)
 
 	r := gc.Reclaimer{Settings: a.opts.gc, Files: a.opts.files, Log: a.log}
 	for pause := firstPause; r.Needed(ctx); pause = min(2*pause, longestPause) {
@@ -35,7 +35,7 @@ func (a *agent) reclaimUntilFree(ctx context.Context) {
 			return
 		}
 
-		a.advise(part, text.Findings(codes.GCFailed, a.opts.Network, err))
+		a.faults.Advise(part, text.Findings(codes.GCFailed, a.opts.Network, err))
 		if freed > 0 {
 			a.refreshSoon()
 		}

@@ -29,11 +29,38 @@ import (
 func (a *agent) ownFeatures(ctx context.Context) []Feature {
 	return []Feature{
 		{Name: "probe", Start: a.startProbes},
-		{Name: "gc", Start: a.sweepWith(a.opts.gc.Collector(), a.advise)},
-		{Name: "check", Start: a.sweepWith(a.opts.gc.Checker(), a.warn)},
+		{Name: "gc", Start: a.sweepWith(a.opts.gc.Collector(), a.faults.Advise)},
+		{Name: "check", Start: a.sweepWith(a.opts.gc.Checker(), a.faults.Warn)},
 		{Name: "firewall", Start: a.startFirewall},
-		{Name: "flannel", Start: func(n *Node) (Hooks, error) { return a.startFlannel(ctx, n) }},
+		{Name: "flannel", Start: func(n *Node) (Hooks, error) { return a.startMigration(ctx, n) }},
 	}
+}
+
+// migrates reports whether this agent carries out a step of -flannel. The check command prints the obstacles itself.
+func (a *agent) migrates() bool { return a.opts.flannel != "" && !a.dry }
+
+// gatedBackend returns the backend for the tracker.
+func (a *agent) gatedBackend(ctx context.Context) overlay.Backend {
+	if !a.migrates() {
+		return a.backend
+	}
+	return a.migration.Gate(ctx, a.backend, func(err error) { a.fail(err) })
+}
+
+func (a *agent) startMigration(ctx context.Context, n *Node) (Hooks, error) {
+	if !a.migrates() {
+		return Hooks{}, nil
+	}
+	if err := a.migration.Start(ctx); err != nil {
+		return Hooks{}, err
+	}
+
+	needed := slices.Concat(a.backend.Targets(), a.files.Needed())
+	carries := func() bool { return a.converged(needed...) }
+	return Hooks{
+		Run:     func(ctx context.Context) error { return a.migration.Run(ctx, n.Topology, carries) },
+		OnRound: func(reconcile.Round) { a.migration.Trigger() },
+	}, nil
 }
 
 // gauge returns a metric without labels.
@@ -139,7 +166,7 @@ func (a *agent) startProbes(n *Node) (Hooks, error) {
 	p := &probe.Prober{Size: a.opts.probePeers, Backend: a.description, Log: a.log}
 	run := func(ctx context.Context) error {
 		if err := a.opts.checkProbes(); errors.Is(err, fs.ErrPermission) {
-			a.advise("probe", text.Findings(codes.PingNotPermitted, "NET_RAW", err))
+			a.faults.Advise("probe", text.Findings(codes.PingNotPermitted, "NET_RAW", err))
 			return nil
 		}
 
@@ -250,16 +277,16 @@ func (a *agent) startFirewall(*Node) (Hooks, error) {
 			// After an error the last results stay; the targets report rules that cannot be read.
 			found, _ := a.firewallFindings()
 			drops, _ := a.backend.Drops()
-			a.warn("firewall", slices.Concat(found, unknownSources(drops)))
+			a.faults.Warn("firewall", slices.Concat(found, unknownSources(drops)))
 			if current := a.backend.ForwardFindings(); !slices.Equal(current, ofForward) {
 				ofForward = current
 				a.refreshSoon()
 			}
 
 			if a.description.Encrypted { // only such a tunnel drops them
-				a.warn("clients", untranslatedClients(drops))
+				a.faults.Warn("clients", untranslatedClients(drops))
 			} else {
-				a.advise("clients", untranslatedClients(drops))
+				a.faults.Advise("clients", untranslatedClients(drops))
 			}
 		}
 		return nil

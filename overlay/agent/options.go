@@ -287,6 +287,17 @@ func (o *options) filterConfig() filter.Config {
 	return c
 }
 
+// flannelConfig describes this agent for a migration from flannel.
+func (o *options) flannelConfig() flannel.Config {
+	desc := o.Backend.Describe()
+	return flannel.Config{
+		Step: o.flannel, Files: o.files, DeviceKind: desc.DeviceKind, Port: desc.Packets.Port,
+		VNI: desc.Packets.VNI, AcceptForward: !o.Filter.SkipAcceptForward,
+		MTU: o.MTU, Offloads: desc.ChecksumOffload, KeepSource: o.Filter.KeepSource,
+		Masquerade: flannel.Choice{On: !o.Filter.SkipMasquerade, Given: o.given("masquerade")},
+	}
+}
+
 // closeBackend closes a backend that is an io.Closer. The network stays as it is.
 func (o *options) closeBackend() {
 	if backend, ok := o.Backend.(io.Closer); ok {

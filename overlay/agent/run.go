@@ -22,6 +22,7 @@ import (
 	"github.com/cnikit/cnikit/internal/wait"
 	"github.com/cnikit/cnikit/overlay"
 	"github.com/cnikit/cnikit/overlay/agent/internal/conflist"
+	"github.com/cnikit/cnikit/overlay/agent/internal/flannel"
 	"github.com/cnikit/cnikit/overlay/agent/internal/host"
 	"github.com/cnikit/cnikit/overlay/agent/internal/pods"
 	"github.com/cnikit/cnikit/overlay/agent/internal/status"
@@ -49,6 +50,7 @@ type agent struct {
 	topology    *file.Source // nil: the nodes have another source
 	underlay    *underlay.Observer
 	routes      *hostnet.RouteMonitor // nil: the backend reports conflicting routes itself
+	migration   *flannel.Migration
 	pods        *repair.Keeper
 	rules       *rules.Keeper
 	hooks       []startedFeature
@@ -62,8 +64,6 @@ type agent struct {
 	desired   atomic.Pointer[[]byte] // the conflist
 	wasReady  atomic.Bool            // a readiness probe has passed
 	portBusy  atomic.Bool            // another program listens on the -http port
-	migrating atomic.Bool            // -flannel is set, and parts of flannel are still on the node
-	admitted  atomic.Bool            // -flannel is set, and the local node matches flannel's settings
 	restoring atomic.Bool            // the pod hooks are running for the recorded pods
 	refreshes chan struct{}
 	restored  chan struct{} // closed when podAdded has run for the recorded pods
@@ -96,6 +96,8 @@ func newAgent(ctx context.Context, o *options, dry bool) (*agent, error) {
 
 	a := &agent{opts: o, log: o.Log, dry: dry, refreshes: make(chan struct{}, 1), restored: make(chan struct{})}
 	a.calls.Log, a.calls.Changed = a.log, a.refreshSoon
+	a.faults.Changed = a.refreshSoon
+	a.migration = flannel.NewMigration(o.flannelConfig(), &a.faults)
 	if err := a.addTargets(ctx); err != nil {
 		return nil, err
 	}
@@ -122,7 +124,7 @@ func newAgent(ctx context.Context, o *options, dry bool) (*agent, error) {
 	engine.OnRound = func(r reconcile.Round) { a.onRound(ctx, r) }
 
 	cache := o.cache
-	cache.OnError = func(err error) { a.advise("cache", text.Findings(codes.CacheError, cache.Path, err)) }
+	cache.OnError = func(err error) { a.faults.Advise("cache", text.Findings(codes.CacheError, cache.Path, err)) }
 	cache.SourceDown = a.sourceDown
 	cache.EndGrace = endGrace
 	if !dry && o.Source != nil && !pods.AnyRunning(ctx, o.files) {

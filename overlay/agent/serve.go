@@ -152,7 +152,7 @@ func (a *agent) servePlugins(ctx context.Context) error {
 		return nil
 	}
 
-	warn := func(err error) { a.warn(servePart, text.Findings(codes.PartFailed, servePart, err)) }
+	warn := func(err error) { a.faults.Warn(servePart, text.Findings(codes.PartFailed, servePart, err)) }
 	status.Retry(ctx, servePart, status.QuickRetry, warn, func(ctx context.Context) error {
 		err := run(ctx)
 		if err != nil && a.needsNotices() {

@@ -3,7 +3,8 @@
 //
 // Both networks have the same Pod CIDRs, bridge and leases, and each has its own tunnel. A node receives from both
 // tunnels and sends through one, so nodes in neighboring steps reach each other. The package does not store anything:
-// a [Step] is a desired state, which [Config.Apply] reaches from any other.
+// a [Step] is a desired state, which [Config.Apply] reaches from any other. A [Migration] does that in a running
+// agent.
 package flannel
 
 import (

@@ -17,5 +17,5 @@ func sendsByFlannel(string) error                           { return errors.ErrU
 func findRules() []string                                   { return nil }
 func removeRules(bool) error                                { return errors.ErrUnsupported }
 
-// Watch is not supported on this platform.
-func Watch(context.Context, func()) error { return errors.ErrUnsupported }
+// watch is not supported on this platform.
+func watch(context.Context, func()) error { return errors.ErrUnsupported }

@@ -15,6 +15,9 @@ import (
 
 // Faults has the current findings of the agent's parts by key. The zero value is ready for concurrent use.
 type Faults struct {
+	// Changed asks the agent to collect all findings again. [Faults.Warn] and [Faults.Advise] need it.
+	Changed func()
+
 	mu    sync.Mutex
 	found map[string]reconcile.Findings
 }
@@ -30,6 +33,18 @@ func (f *Faults) Set(key string, found reconcile.Findings) (changed bool) {
 	changed = !slices.Equal(found, f.found[key])
 	f.found[key] = found
 	return changed
+}
+
+// Warn records the findings of a key, and calls Changed if they have changed.
+func (f *Faults) Warn(key string, found reconcile.Findings) {
+	if f.Set(key, found) {
+		f.Changed()
+	}
+}
+
+// Advise is Warn for faults that cost no traffic.
+func (f *Faults) Advise(key string, found reconcile.Findings) {
+	f.Warn(key, WithLevel(reconcile.Advisory, found...))
 }
 
 // Of returns the findings of a key.
