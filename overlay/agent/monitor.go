@@ -19,21 +19,30 @@ import (
 	"github.com/cnikit/cnikit/overlay"
 	"github.com/cnikit/cnikit/overlay/agent/internal/gc"
 	"github.com/cnikit/cnikit/overlay/agent/internal/probe"
+	"github.com/cnikit/cnikit/overlay/agent/internal/rollout"
 	"github.com/cnikit/cnikit/overlay/agent/internal/text"
 	"github.com/cnikit/cnikit/overlay/filter"
 	"github.com/cnikit/cnikit/overlay/internal/hostnet"
 	"github.com/cnikit/cnikit/reconcile"
 )
 
-// ownFeatures returns the built-in features, which monitor the node alongside the engine.
-func (a *agent) ownFeatures(ctx context.Context) []Feature {
-	return []Feature{
+// allFeatures returns the program's features among the built-in ones, which watch the node alongside the engine.
+func (a *agent) allFeatures(ctx context.Context, endGrace chan struct{}) []Feature {
+	first := []Feature{
 		{Name: "probe", Start: a.startProbes},
 		{Name: "gc", Start: a.sweepWith(a.opts.gc.Collector(), a.faults.Advise)},
 		{Name: "check", Start: a.sweepWith(a.opts.gc.Checker(), a.faults.Warn)},
 		{Name: "firewall", Start: a.startFirewall},
 		{Name: "flannel", Start: func(n *Node) (Hooks, error) { return a.startMigration(ctx, n) }},
 	}
+
+	// These go last, so that they do not shift the numbers of unnamed features.
+	last := []Feature{
+		{Name: "routes", Start: a.startRouteMonitor},
+		{Name: rollout.TrialKey, Start: a.startDirectGuard},
+		{Name: "grace", Start: func(n *Node) (Hooks, error) { return a.graceHooks(n, endGrace), nil }},
+	}
+	return slices.Concat(first, a.opts.Features, last)
 }
 
 // migrates reports whether this agent carries out a step of -flannel. The check command prints the obstacles itself.
@@ -379,4 +388,48 @@ func someOf(all []netip.Addr) string {
 		some = append(some, "and more")
 	}
 	return strings.Join(some, ", ")
+}
+
+func (a *agent) startDirectGuard(n *Node) (Hooks, error) {
+	o := a.opts
+	if a.dry || o.underlay.Direct == "never" || !a.description.TunnelAddresses {
+		return Hooks{}, nil
+	}
+
+	g := &rollout.DirectGuard{
+		Node: n, Mode: o.underlay.Direct, Device: a.description.Device, Obstacles: a.firewallObstacles,
+	}
+	waiver := o.flags.Lookup("interrupt-traffic") // a flag of the program, like all that choose a tunnel
+	g.Begin(o.StatusFile, waiver != nil && waiver.Value.String() == "true")
+
+	return Hooks{Run: a.afterBackend(g.Run), Findings: g.Blockers, Details: func() any { return g.OnTrial() }}, nil
+}
+
+func (a *agent) graceHooks(n *Node, endGrace chan struct{}) Hooks {
+	d := a.description
+	if d.DeviceKind != "vxlan" || !d.TunnelAddresses {
+		return Hooks{}
+	}
+
+	monitor := func(ctx context.Context) { rollout.MonitorGrace(ctx, n, d.Packets, endGrace, a.log) }
+	return Hooks{Run: a.afterBackend(monitor)}
+}
+
+// afterBackend returns a hook that calls run once the backend has applied the source's nodes, or failed to.
+func (a *agent) afterBackend(run func(context.Context)) func(context.Context) error {
+	names := targetNames(a.backend.Targets())
+	pending := func(t reconcile.TargetStatus) bool {
+		return !t.Converged && len(t.Failing)+len(t.Waiting) == 0 && slices.Contains(names, t.Name)
+	}
+
+	return func(ctx context.Context) error {
+		for wait.Sleep(ctx, 250*time.Millisecond) {
+			r := a.lastReport()
+			if r.Ready && !r.Stale && !r.Inherited && !slices.ContainsFunc(a.network.Engine.Status().Targets, pending) {
+				run(ctx)
+				break
+			}
+		}
+		return nil
+	}
 }

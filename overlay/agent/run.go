@@ -107,14 +107,8 @@ func newAgent(ctx context.Context, o *options, dry bool) (*agent, error) {
 		return nil, err
 	}
 
-	// These go last, so that they do not shift the numbers of unnamed features.
 	endGrace := make(chan struct{}, 1)
-	paths := []Feature{
-		{Name: "routes", Start: a.startRouteMonitor},
-		{Name: directFeature, Start: a.startDirectGuard},
-		{Name: "grace", Start: func(n *Node) (Hooks, error) { return a.graceHooks(n, endGrace), nil }},
-	}
-	if err := a.startFeatures(ctx, slices.Concat(a.ownFeatures(ctx), o.Features, paths)); err != nil {
+	if err := a.startFeatures(ctx, a.allFeatures(ctx, endGrace)); err != nil {
 		return nil, err
 	}
 

@@ -1,4 +1,4 @@
-package agent
+package rollout
 
 import (
 	"cmp"
@@ -21,14 +21,15 @@ import (
 	"github.com/cnikit/cnikit/reconcile"
 )
 
-// directFeature is the key in the status file that tells the next agent whether the direct routes were still on trial.
-const directFeature = "directRoutesOnTrial"
+// TrialKey is the key in the status file that tells the next agent whether the direct routes were still on trial.
+const TrialKey = "directRoutesOnTrial"
 
-// A directGuard tries the direct routes after a start. Many networks drop packets with pod IPs, which no node can see
-// in its own kernel.
-type directGuard struct {
-	agent *agent
-	node  *Node
+// A DirectGuard tries the direct routes after a start, because many networks drop packets with pod IPs.
+type DirectGuard struct {
+	Node      Node
+	Mode      string                            // the value of -direct
+	Device    string                            // of the tunnel
+	Obstacles func() ([]filter.Obstacle, error) // of the host's firewall
 
 	tunneled map[netip.Prefix]bool             // the routes of the earlier agent's tunnel
 	resumed  bool                              // the earlier agent's trial had not ended
@@ -36,23 +37,23 @@ type directGuard struct {
 	firewall atomic.Pointer[reconcile.Finding] // why this host drops the packets of direct routes, or nil
 }
 
-func (a *agent) startDirectGuard(n *Node) (Hooks, error) {
-	if a.dry || a.opts.underlay.Direct == "never" || !a.description.TunnelAddresses {
-		return Hooks{}, nil
-	}
+// Begin notes the routes that the earlier agent has left, so it must precede the backend's first write. If the trial is
+// waived, the guard only warns.
+func (g *DirectGuard) Begin(statusFile string, waived bool) {
+	earlier, _ := status.Read(statusFile) // absent after a boot
+	g.tunneled = host.RoutedVia(cmp.Or(earlier.Device, g.Device))
+	g.resumed, _ = earlier.Features[TrialKey].(bool)
 
-	earlier, _ := status.Read(a.opts.StatusFile) // absent after a boot
-	g := &directGuard{agent: a, node: n, tunneled: host.RoutedVia(cmp.Or(earlier.Device, a.description.Device))}
-	g.resumed, _ = earlier.Features[directFeature].(bool)
-
-	waiver := a.opts.flags.Lookup("interrupt-traffic") // a flag of the program, like all that choose a tunnel
-	if waiver == nil || waiver.Value.String() != "true" {
+	if !waived {
 		g.onTrial.Store(g.resumed || len(g.tunneled) > 0)
 	}
-	return Hooks{Run: g.run, Findings: g.blockers, Details: func() any { return g.onTrial.Load() }}, nil
 }
 
-func (g *directGuard) blockers() reconcile.Findings {
+// OnTrial returns the value for [TrialKey].
+func (g *DirectGuard) OnTrial() bool { return g.onTrial.Load() }
+
+// Blockers returns why the rollout must wait at this node.
+func (g *DirectGuard) Blockers() reconcile.Findings {
 	if !g.onTrial.Load() {
 		return nil
 	}
@@ -73,15 +74,11 @@ func (g *directGuard) blockers() reconcile.Findings {
 	}}
 }
 
-// run probes until the direct routes have proved to work.
-func (g *directGuard) run(ctx context.Context) error {
-	if !g.agent.awaitBackend(ctx) {
-		return nil
-	}
-
+// Run probes until the direct routes have proved to work, or ctx ends.
+func (g *DirectGuard) Run(ctx context.Context) {
 	const patience, maxPause = 2, 30 * time.Second // on a new cluster, the other agents may still be starting
 	for attempt := 0; wait.Sleep(ctx, min(time.Duration(attempt)*time.Second, maxPause)); attempt++ {
-		t := g.node.Topology()
+		t := g.Node.Topology()
 		if t.Self == nil {
 			continue
 		}
@@ -101,35 +98,34 @@ func (g *directGuard) run(ctx context.Context) error {
 		}
 
 		if len(blocked) == 0 {
-			g.node.Warn("", nil)
+			g.Node.Warn("", nil)
 		} else if g.onTrial.Load() || attempt >= patience {
-			g.node.Warn("", g.warning(blocked[0]))
+			g.Node.Warn("", g.warning(blocked[0]))
 		}
 		if mostAnswer && len(blocked) == 0 {
-			break
+			return
 		}
 	}
-	return nil
 }
 
 // checkFirewall reports whether this host's firewall passes the packets of direct routes. The probes cannot tell,
 // because they run between the hosts and never meet a FORWARD chain.
-func (g *directGuard) checkFirewall() bool {
+func (g *DirectGuard) checkFirewall() bool {
 	var cause *reconcile.Finding
-	obstacles, _ := g.agent.firewallObstacles() // unreadable rules leave the decision to the probes
+	obstacles, _ := g.Obstacles() // unreadable rules leave the decision to the probes
 	if i := slices.IndexFunc(obstacles, func(o filter.Obstacle) bool { return o.Direct }); i >= 0 {
 		cause = &obstacles[i].Finding
 	}
 
 	if g.firewall.Swap(cause) != cause {
-		g.node.Refresh()
+		g.Node.Refresh()
 	}
 	return cause == nil
 }
 
 // candidates returns the peers that have left the tunnel. If none has to, it ends the trial, and returns all direct
 // peers.
-func (g *directGuard) candidates(t overlay.Topology) []overlay.Peer {
+func (g *DirectGuard) candidates(t overlay.Topology) []overlay.Peer {
 	inTunnel := func(peer overlay.Peer, routes map[netip.Prefix]bool) bool {
 		return slices.ContainsFunc(peer.PodCIDRs, func(cidr netip.Prefix) bool {
 			canLeave := hostnet.DirectGateway(*t.Self, peer, cidr.Addr()).IsValid()
@@ -153,38 +149,22 @@ func (g *directGuard) candidates(t overlay.Topology) []overlay.Peer {
 	}
 
 	// A peer whose new route has failed would answer through the tunnel.
-	current := host.RoutedVia(g.agent.description.Device)
+	current := host.RoutedVia(g.Device)
 	return slices.DeleteFunc(moving, func(peer overlay.Peer) bool { return inTunnel(peer, current) })
 }
 
-func (g *directGuard) endTrial() {
+func (g *DirectGuard) endTrial() {
 	if g.onTrial.Swap(false) {
-		g.node.Refresh()
+		g.Node.Refresh()
 	}
 }
 
-func (g *directGuard) warning(silent overlay.Peer) reconcile.Finding {
+func (g *DirectGuard) warning(silent overlay.Peer) reconcile.Finding {
 	return reconcile.Finding{
 		Code: codes.DirectRoutesBlocked, Subject: "-direct",
 		Message: fmt.Sprintf("-direct=%s: nodes such as %q do not answer pings over the pod network",
-			g.agent.opts.underlay.Direct, silent.Name),
+			g.Mode, silent.Name),
 		Fix: "if their agents are running, use -direct=never (Helm value directRoutes), or allow packets with pod IPs, " +
 			"including pings, in the network, the firewalls and rp_filter",
 	}
-}
-
-// awaitBackend waits until the backend has applied the source's nodes, or failed to. It returns false if ctx ends.
-func (a *agent) awaitBackend(ctx context.Context) bool {
-	names := targetNames(a.backend.Targets())
-	pending := func(t reconcile.TargetStatus) bool {
-		return !t.Converged && len(t.Failing)+len(t.Waiting) == 0 && slices.Contains(names, t.Name)
-	}
-
-	for wait.Sleep(ctx, 250*time.Millisecond) {
-		r := a.lastReport()
-		if r.Ready && !r.Stale && !r.Inherited && !slices.ContainsFunc(a.network.Engine.Status().Targets, pending) {
-			return true
-		}
-	}
-	return false
 }

@@ -1,9 +1,10 @@
-package agent
+package rollout
 
 import (
 	"cmp"
 	"context"
 	"fmt"
+	"log/slog"
 	"slices"
 	"time"
 
@@ -14,32 +15,13 @@ import (
 	"github.com/cnikit/cnikit/reconcile"
 )
 
-// A graceMonitor tests what a node assumes after its port or VNI has changed: that its peers have the former values
+// MonitorGrace tests what a node assumes after its port or VNI has changed: that its peers have the former values
 // during -tunnel-grace, and the current ones afterward. A stalled rollout breaks the second assumption, and its
 // rollback the first. Only answers count, so nothing changes where pings are filtered.
-type graceMonitor struct {
-	self            overlay.Peer
-	current, former overlay.Parameters
-	lagging         map[string]bool // by name: the peers that last answered only to the former values
-	samples         int             // so far
-}
-
-func (a *agent) graceHooks(n *Node, endGrace chan struct{}) Hooks {
-	if d := a.description; d.DeviceKind != "vxlan" || !d.TunnelAddresses {
-		return Hooks{}
-	}
-
-	return Hooks{Run: func(ctx context.Context) error {
-		if a.awaitBackend(ctx) {
-			a.monitorGrace(ctx, n, endGrace)
-		}
-		return nil
-	}}
-}
-
-// monitorGrace returns when the node no longer receives with its former values, and no peer is known to need them.
-func (a *agent) monitorGrace(ctx context.Context, n *Node, endGrace chan struct{}) {
-	own := a.description.Packets
+//
+// It signals endGrace if the grace only does harm. It returns when the node no longer receives with its former values,
+// and no peer is known to need them.
+func MonitorGrace(ctx context.Context, n Node, own overlay.Packets, endGrace chan struct{}, log *slog.Logger) {
 	m := graceMonitor{current: overlay.Parameters{Port: own.Port, VNI: own.VNI}, lagging: map[string]bool{}}
 
 	const maxPause = 10 * time.Second
@@ -60,12 +42,20 @@ func (a *agent) monitorGrace(ctx context.Context, n *Node, endGrace chan struct{
 		sample := m.sample(t.Peers)
 		cutOff := m.cutOff(ctx, m.visit(ctx, sample))
 		if len(cutOff) > 0 && m.noneLags(ctx, t.Peers) {
-			a.log.Info("the other nodes already accept this port and VNI, so -tunnel-grace ends")
+			log.Info("the other nodes already accept this port and VNI, so -tunnel-grace ends")
 			wait.Notify(endGrace)
 			cutOff = nil
 		}
 		n.Warn("", m.stalled(sample, cutOff))
 	}
+}
+
+// A graceMonitor knows which peers lag behind.
+type graceMonitor struct {
+	self            overlay.Peer
+	current, former overlay.Parameters
+	lagging         map[string]bool // by name: the peers that last answered only to the former values
+	samples         int             // so far
 }
 
 // valuesOf returns the port and VNI with which this node sends to a peer.
