@@ -395,6 +395,17 @@ func (o *options) validateCache() error {
 	return cli.Absolute("-cache-file", o.cache.Path)
 }
 
+// checkProbes returns an error if the flags ask for pings that the agent cannot send.
+func (o *options) checkProbes() error {
+	if o.probeEvery == 0 {
+		return nil
+	}
+	if err := probe.MayPing(); err != nil {
+		return fmt.Errorf("-probe-interval: %w; give the agent the capability NET_RAW", err)
+	}
+	return nil
+}
+
 func (o *options) validateMonitoring() error {
 	ip, port, err := net.SplitHostPort(o.httpAddress)
 	if err == nil && ip != "" && ip != "localhost" {

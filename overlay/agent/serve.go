@@ -60,15 +60,6 @@ func (a *agent) serveHTTP(ctx context.Context) error {
 	return nil
 }
 
-func (o *options) busyPort() reconcile.Finding {
-	return reconcile.Finding{
-		Code: codes.HTTPPortBusy, Subject: o.httpAddress,
-		Message: "-http=" + o.httpAddress + ": another program is using the port, " +
-			"so it receives this agent's probes and scrapes",
-		Fix: "use another port in the flag and in the probes",
-	}
-}
-
 // serveControl serves the public and private pages on the Unix socket.
 func (a *agent) serveControl(ctx context.Context) error {
 	if path := a.opts.socket; path != "" {
@@ -105,7 +96,7 @@ func (a *agent) serveOverview(w http.ResponseWriter, _ *http.Request) {
 		}
 	}
 	if a.portBusy.Load() {
-		v.Set(reconcile.Warning, slices.Insert(v.Of(reconcile.Warning), 0, a.opts.busyPort()))
+		v.Set(reconcile.Warning, slices.Insert(v.Of(reconcile.Warning), 0, web.BusyPort(a.opts.httpAddress)))
 	}
 
 	w.Header().Set("Content-Type", "application/json")

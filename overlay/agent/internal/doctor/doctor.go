@@ -1,4 +1,5 @@
-// Package doctor runs the checks of the check command, and prints their results.
+// Package doctor diagnoses the host. A [Doctor] runs the checks of the check command and prints their results, and a
+// running agent repeats those of the [Firewall].
 package doctor
 
 import (
@@ -7,20 +8,21 @@ import (
 	"fmt"
 	"io"
 	"io/fs"
-	"path"
+	"net"
 	"path/filepath"
 	"slices"
-	"strings"
+	"syscall"
 
-	"github.com/cnikit/cnikit/cni/netif"
 	"github.com/cnikit/cnikit/internal/codes"
 	"github.com/cnikit/cnikit/overlay"
 	"github.com/cnikit/cnikit/overlay/agent/internal/conflist"
 	"github.com/cnikit/cnikit/overlay/agent/internal/flannel"
 	"github.com/cnikit/cnikit/overlay/agent/internal/host"
+	"github.com/cnikit/cnikit/overlay/agent/internal/pods"
 	"github.com/cnikit/cnikit/overlay/agent/internal/probe"
 	"github.com/cnikit/cnikit/overlay/agent/internal/status"
 	"github.com/cnikit/cnikit/overlay/agent/internal/text"
+	"github.com/cnikit/cnikit/overlay/agent/internal/web"
 	"github.com/cnikit/cnikit/overlay/internal/hostnet"
 	"github.com/cnikit/cnikit/reconcile"
 )
@@ -70,28 +72,6 @@ func (d *Doctor) directories() (found reconcile.Findings) {
 	return found
 }
 
-// LinkKinds checks that the kernel supports the link kinds that pods need, and VXLAN if the backend uses it.
-func (d *Doctor) LinkKinds(deviceKind string) {
-	kinds := []string{"veth"}
-	if d.Files.UsedBridge() != "" {
-		kinds = []string{"bridge", "veth"}
-	}
-	if deviceKind == "vxlan" { // a backend reports other kinds as obstacles
-		kinds = append(kinds, deviceKind)
-	}
-
-	var faults reconcile.Findings
-	for _, kind := range kinds {
-		if err := netif.CheckKind(kind); err != nil {
-			faults = append(faults, reconcile.Finding{
-				Code: codes.KernelUnsupported, Subject: kind, Message: fmt.Sprintf("cannot create a %s interface: %v", kind, err),
-				Fix: "run modprobe " + kind + ", or install the extra modules of this kernel",
-			})
-		}
-	}
-	d.Check("kernel", "has "+strings.Join(kinds, ", "), faults...)
-}
-
 // Nodes prints the local node and the topology's problems. faults are the source's errors.
 func (d *Doctor) Nodes(ctx context.Context, own string, t overlay.Topology, faults reconcile.Findings) {
 	d.observeFlannel(ctx, t)
@@ -124,34 +104,6 @@ func (d *Doctor) Nodes(ctx context.Context, own string, t overlay.Topology, faul
 	}
 }
 
-// Sysctls checks that the planned changes of sysctls are possible. Their keys are paths below /proc/sys. It omits the
-// sysctls of newLinks, which do not exist before these links do. forwards reports whether forwarding is on already.
-func (d *Doctor) Sysctls(plan reconcile.Plan, newLinks []string, forwards bool) {
-	var faults reconcile.Findings
-	for _, t := range plan.Targets {
-		for _, c := range t.Changes {
-			if !strings.HasPrefix(c.Key, "net/") || strings.Count(c.Key, "/") < 2 {
-				continue
-			}
-
-			forwards = true
-			if c.Op == reconcile.Create && slices.Contains(newLinks, path.Base(path.Dir(c.Key))) {
-				continue
-			}
-			if err := host.Writable(filepath.Join(d.ProcSys, c.Key)); err != nil {
-				faults = append(faults, reconcile.Finding{
-					Code: codes.SysctlReadOnly, Subject: c.Key, Message: fmt.Sprintf("cannot set %s: %v", c.Text, err),
-					Fix: "set it on the host, or mount the host's /proc/sys/net writable in the agent's container",
-				})
-			}
-		}
-	}
-
-	if forwards {
-		d.Check("sysctls", "forwarding is on, or the agent can enable it", faults...)
-	}
-}
-
 // Routes prints the backend's findings. It leaves flannel's routes to [Doctor.Migration], which has their fix.
 func (d *Doctor) Routes(found reconcile.Findings) {
 	good := "no other program's routes or filters divert pod traffic"
@@ -167,6 +119,7 @@ func (d *Doctor) Host() {
 	d.checkPlugins()
 	d.checkNetNSMount()
 	d.checkLeftovers()
+	d.checkLinkMarks()
 }
 
 func (d *Doctor) checkPlugins() {
@@ -221,6 +174,20 @@ func (d *Doctor) checkLeftovers() {
 			})
 		}
 	}
+}
+
+// checkLinkMarks notes the limits of a plugin that is not known to mark its links.
+func (d *Doctor) checkLinkMarks() {
+	first := d.Files.First()
+	links, _ := host.Links() // the permission check reports the cause
+	if first.Ours() || host.CountPods(d.Files.Network, links) > 0 {
+		return
+	}
+
+	d.Notef("plugins", codes.UnmarkedLinks,
+		"the agent does not repair what %s has set up, "+
+			"and changes the pods' MTU only if that plugin sets an owner alias on their links%s",
+		first.Type, pods.MissingNoticesHint(d.Files))
 }
 
 // Peers looks for firewalls and low path MTUs between the nodes, and returns the nodes that it has pinged. agent is
@@ -321,4 +288,16 @@ func (d *Doctor) Agent(v status.Overview, pinged []overlay.Peer) {
 		}
 	}
 	d.Check("agent", "is ready: "+v.Build, faults...)
+}
+
+// Port reports a fault if another program listens on the -http port.
+func (d *Doctor) Port(address string) {
+	if address == "" {
+		return
+	}
+	if listener, err := net.Listen("tcp", address); err == nil {
+		_ = listener.Close()
+	} else if errors.Is(err, syscall.EADDRINUSE) {
+		d.Fail("agent", web.BusyPort(address))
+	}
 }

@@ -11,10 +11,14 @@ import (
 	"slices"
 	"time"
 
+	"github.com/cnikit/cnikit/internal/codes"
+	"github.com/cnikit/cnikit/internal/wait"
 	"github.com/cnikit/cnikit/ipam"
 	"github.com/cnikit/cnikit/ipam/plugin"
 	"github.com/cnikit/cnikit/overlay/agent/internal/conflist"
 	"github.com/cnikit/cnikit/overlay/agent/internal/host"
+	"github.com/cnikit/cnikit/overlay/agent/internal/status"
+	"github.com/cnikit/cnikit/overlay/agent/internal/text"
 )
 
 // A Reclaimer frees the leases of dead pods when nobody has asked for a GC, so it must work without the runtime's list
@@ -39,6 +43,44 @@ type lease struct {
 
 // confirmation is how long a lease must stay without a pod, even if it looks old: the clock may have jumped in its ADD.
 const confirmation = 2 * time.Second
+
+// Run frees the leases of dead pods after each signal that a range is full, until ctx ends.
+func (r *Reclaimer) Run(ctx context.Context, filled <-chan struct{}, faults *status.Faults) {
+	for {
+		select {
+		case <-ctx.Done():
+			return
+		case <-filled:
+			r.reclaimUntilFree(ctx, faults)
+		}
+	}
+}
+
+// reclaimUntilFree returns when each range has a free IP. It polls, because no event shows that a lease is old enough.
+func (r *Reclaimer) reclaimUntilFree(ctx context.Context, faults *status.Faults) {
+	const part = "leases"
+	const firstPause, longestPause = 3 * time.Second, 30 * time.Second
+	defer faults.Advise(part, nil)
+
+	r.deadSince = nil // a pod may have used the lease since the range was last full
+	for pause := firstPause; r.Needed(ctx); pause = min(2*pause, longestPause) {
+		freed, err := r.Reclaim(ctx)
+		if ctx.Err() != nil {
+			return
+		}
+
+		faults.Advise(part, text.Findings(codes.GCFailed, r.Files.Network, err))
+		if freed > 0 {
+			faults.Changed()
+		}
+		if r.confirming() {
+			pause = firstPause
+		}
+		if !wait.Sleep(ctx, pause) {
+			return
+		}
+	}
+}
 
 // Needed reports whether a range of the network is full, and the network allows a Reclaimer to work.
 func (r *Reclaimer) Needed(ctx context.Context) bool {
@@ -100,8 +142,8 @@ func (r *Reclaimer) Reclaim(ctx context.Context) (freed int, _ error) {
 	return freed, nil
 }
 
-// Confirming reports whether the last call of Reclaim has found dead pods that a further call must confirm.
-func (r *Reclaimer) Confirming() bool {
+// confirming reports whether the last call of Reclaim has found dead pods that a further call must confirm.
+func (r *Reclaimer) confirming() bool {
 	for _, since := range r.deadSince {
 		if time.Since(since) < confirmation {
 			return true

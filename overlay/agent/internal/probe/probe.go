@@ -8,13 +8,16 @@ import (
 	"fmt"
 	"log/slog"
 	"maps"
+	"math/rand/v2"
 	"net"
 	"net/netip"
 	"slices"
 	"sync"
 	"time"
 
+	"github.com/cnikit/cnikit/internal/wait"
 	"github.com/cnikit/cnikit/overlay"
+	"github.com/cnikit/cnikit/overlay/agent/internal/status"
 	"github.com/cnikit/cnikit/overlay/internal/tunnels"
 )
 
@@ -31,6 +34,7 @@ const (
 
 // A Prober pings samples of the peers. Its methods are safe for concurrent use.
 type Prober struct {
+	Every   time.Duration       // between the samples of Run
 	Size    int                 // of a sample
 	Backend overlay.Description // for messages
 	Log     *slog.Logger
@@ -55,8 +59,19 @@ func MayPing() error {
 	return socket.Close()
 }
 
-// Visit pings the sample that begins at a position in the list of peers, and returns when it has the results.
-func (p *Prober) Visit(ctx context.Context, t overlay.Topology, position int) {
+// Run pings a few other nodes in turn while this one is ready, until ctx ends. It calls visited after each sample.
+func (p *Prober) Run(ctx context.Context, reporter *status.Reporter, topology func() overlay.Topology, visited func()) {
+	// Start at a random position, so that the agents do not all ping the same node.
+	for position := rand.IntN(1 << 20); wait.Sleep(ctx, p.Every); position += p.Size {
+		if last, _ := reporter.Last(); last.Ready {
+			p.visit(ctx, topology(), position)
+			visited()
+		}
+	}
+}
+
+// visit pings the sample that begins at a position in the list of peers, and returns when it has the results.
+func (p *Prober) visit(ctx context.Context, t overlay.Topology, position int) {
 	var probes sync.WaitGroup
 	for _, peer := range p.sample(t.Peers, position) {
 		if t.Self != nil {

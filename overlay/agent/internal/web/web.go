@@ -16,7 +16,9 @@ import (
 	"syscall"
 	"time"
 
+	"github.com/cnikit/cnikit/internal/codes"
 	"github.com/cnikit/cnikit/internal/wait"
+	"github.com/cnikit/cnikit/reconcile"
 )
 
 const listenAgain = time.Second
@@ -134,4 +136,14 @@ func serveCPUProfile(w http.ResponseWriter, r *http.Request) {
 	}
 	defer pprof.StopCPUProfile()
 	wait.Sleep(r.Context(), length)
+}
+
+// BusyPort returns the warning for an -http address at which another program listens.
+func BusyPort(address string) reconcile.Finding {
+	return reconcile.Finding{
+		Code: codes.HTTPPortBusy, Subject: address,
+		Message: "-http=" + address + ": another program is using the port, " +
+			"so it receives this agent's probes and scrapes",
+		Fix: "use another port in the flag and in the probes",
+	}
 }
