@@ -47,7 +47,7 @@ func (a *agent) gatedBackend(ctx context.Context) overlay.Backend {
 	if !a.migrates() {
 		return a.backend
 	}
-	return a.migration.Gate(ctx, a.backend, func(err error) { a.fail(err) })
+	return a.migration.Gate(ctx, a.backend, a.fail)
 }
 
 func (a *agent) startMigration(ctx context.Context, n *Node) (Hooks, error) {

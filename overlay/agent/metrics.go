@@ -20,7 +20,7 @@ func (a *agent) ownMetrics() []Metric {
 			Read: func(add func(float64, ...string)) { add(1, o.Node, o.Network, version) },
 		},
 		gauge("cnikit_agent_ready", "Whether pods can be attached and /healthz succeeds.",
-			func() float64 { return oneIf(a.lastReport().Ready && a.health() == nil) }),
+			func() float64 { return oneIf(a.lastReport().Ready && a.probes.Health() == nil) }),
 		gauge("cnikit_agent_warnings", "Faults of this host that the agent does not repair.",
 			func() float64 { return float64(len(a.lastReport().Warnings)) }),
 		{

@@ -88,7 +88,7 @@ func (a *agent) printPlan(plan reconcile.Plan, to io.Writer) error {
 		for i, c := range target.Changes {
 			lines := []string{c.Text}
 			if target.Name == "conflist" && c.Op == reconcile.Modify {
-				lines = append(lines, a.files.Differences(*a.desired.Load())...)
+				lines = append(lines, a.files.Differences(a.files.Wanted())...)
 			}
 			for n, line := range lines {
 				lines[n] = text.OneLine(line)

@@ -54,23 +54,16 @@ type agent struct {
 	pods        *repair.Keeper
 	rules       *rules.Keeper
 	hooks       []startedFeature
-	mounts      host.Mounts // with the agent's files, as they were at its start
-	logReplaced sync.Once
-	fail        context.CancelCauseFunc // ends run with an error
+	cancel      context.CancelCauseFunc // set by run
 
 	faults    status.Faults
 	changes   status.Changes
 	calls     status.Calls
-	desired   atomic.Pointer[[]byte] // the conflist
-	wasReady  atomic.Bool            // a readiness probe has passed
-	portBusy  atomic.Bool            // another program listens on the -http port
-	restoring atomic.Bool            // the pod hooks are running for the recorded pods
+	probes    status.Probes
+	portBusy  atomic.Bool // another program listens on the -http port
+	restoring atomic.Bool // the pod hooks are running for the recorded pods
 	refreshes chan struct{}
 	restored  chan struct{} // closed when podAdded has run for the recorded pods
-
-	// Only the callbacks of the tracker use these.
-	problems map[string]bool // messages that were logged last
-	self     *overlay.Peer   // at the last change
 
 	updating     sync.Mutex // guards the rest
 	files        *conflist.Keeper
@@ -82,7 +75,6 @@ type agent struct {
 	refreshed    time.Time          // of the last refresh
 	postponed    bool               // a timer will cause the next one
 	stranded     pods.Stranded
-	excuses      status.Excuses
 }
 
 // These are the values of newAgent's dry argument.
@@ -139,6 +131,7 @@ func newAgent(ctx context.Context, o *options, dry bool) (*agent, error) {
 		return nil, err
 	}
 
+	a.probes = status.Probes{Reporter: a.reporter, Calls: &a.calls, Engine: a.network.Engine, Fail: a.fail}
 	a.underlay = &underlay.Observer{
 		Settings: o.underlay, Node: o.Node, Bridge: o.files.UsedBridge(), Device: a.description.Device,
 		Advertised: a.advertises(), Tracker: a.network.Tracker, Log: a.log,
@@ -268,7 +261,7 @@ func (a *agent) run(ctx context.Context) error {
 
 	running, fail := context.WithCancelCause(ctx)
 	defer fail(nil)
-	a.fail = fail
+	a.cancel = fail
 
 	done := make(chan struct{})
 	go func() { // a hook that hangs keeps the lock, so that it cannot disturb the next agent
@@ -279,12 +272,15 @@ func (a *agent) run(ctx context.Context) error {
 	}()
 
 	<-running.Done()
-	stuck := a.awaitStop(done)
+	stuck := a.calls.AwaitStop(done)
 	if err := context.Cause(running); !errors.Is(err, context.Cause(ctx)) {
 		return err
 	}
 	return stuck
 }
+
+// fail ends run with an error.
+func (a *agent) fail(err error) { a.cancel(err) }
 
 // runParts works until running ends. It passes the error of a part to a.fail.
 func (a *agent) runParts(ctx, running context.Context) error {
@@ -293,7 +289,7 @@ func (a *agent) runParts(ctx, running context.Context) error {
 	}
 
 	paths := slices.AppendSeq(a.opts.gc.ResultDirs(), maps.Keys(a.watchedFiles()))
-	a.mounts = host.BindMounts(append(paths, a.opts.DataDir, a.opts.files.RunDir))
+	a.probes.Mounts = host.BindMounts(append(paths, a.opts.DataDir, a.opts.files.RunDir))
 	a.refresh(ctx)
 
 	var parts sync.WaitGroup
@@ -392,11 +388,8 @@ func (a *agent) onChange(ctx context.Context, c overlay.Change) {
 	}
 
 	a.changes.Note(c)
-	before := a.self
-	a.self = a.summary().Self
 	switch {
-	case before == nil || a.self == nil || !before.Equal(*a.self):
-		a.changes.Note(overlay.Change{Added: []overlay.Peer{{Name: a.opts.Node}}})
+	case a.changes.NoteSelf(a.opts.Node, a.summary().Self):
 		a.refresh(ctx)
 	case changesMTU(c):
 		a.followMTU(ctx)
@@ -466,34 +459,8 @@ func logRound(log *slog.Logger, r reconcile.Round) {
 	}
 }
 
-// maxLoggedProblems is how many problems are logged per topology change. The rest are only counted, and the status
-// file lists more of them.
-const maxLoggedProblems = 5
-
-// onProblems logs new problems with nodes. Each change of a node reports all current problems, up
-// to one for each of ten thousand nodes.
 func (a *agent) onProblems(problems []overlay.Problem) {
-	known := a.problems
-	a.problems = make(map[string]bool, len(problems))
-	var fresh []overlay.Problem
-	for _, p := range problems {
-		if !known[p.Message] {
-			fresh = append(fresh, p)
-		}
-		a.problems[p.Message] = true
-	}
-
-	for _, p := range fresh[:min(len(fresh), maxLoggedProblems)] {
-		if p.Kind == overlay.Stale { // the source may just be slow; it warns of its errors
-			a.log.Info("using the cached node list", "reason", p.Message)
-			continue
-		}
-		a.log.Warn("node has a problem", "node", p.Node, "kind", p.Kind, "reason", p.Message)
-	}
-	if rest := len(fresh) - maxLoggedProblems; rest > 0 {
-		a.log.Warn("more nodes have problems; see the status file", "problems", rest)
-	}
-
+	a.changes.LogProblems(a.log, problems)
 	a.updateStatus()
 }
 

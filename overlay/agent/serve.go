@@ -34,7 +34,7 @@ const servePart = "-serve"
 // wins, so a feature can replace one of the agent's pages.
 func (a *agent) pages(further map[string]http.Handler) *http.ServeMux {
 	pages := map[string]http.Handler{
-		"GET /healthz": web.Verdict(a.health), "GET /readyz": web.Verdict(a.readiness),
+		"GET /healthz": web.Verdict(a.probes.Health), "GET /readyz": web.Verdict(a.probes.Ready),
 		"GET /readyz/strict": web.Verdict(a.strictReadiness),
 	}
 	for _, h := range a.hooks {
@@ -87,7 +87,7 @@ func (a *agent) serveOverview(w http.ResponseWriter, _ *http.Request) {
 		}
 	}
 
-	if err := a.health(); err != nil {
+	if err := a.probes.Health(); err != nil {
 		v.Set(status.NotReady, text.Findings(codes.RoundStuck, "", err))
 	}
 	for _, slow := range a.calls.Slow() { // the hook may hold up the report

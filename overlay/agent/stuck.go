@@ -5,7 +5,6 @@ import (
 	"errors"
 	"fmt"
 	"slices"
-	"time"
 
 	"github.com/cnikit/cnikit/cni/remote/server"
 	"github.com/cnikit/cnikit/internal/wait"
@@ -158,29 +157,4 @@ func (a *agent) checkRestored() error {
 		}
 	}
 	return errors.New(reason)
-}
-
-const (
-	stopWarning = 3 * time.Second // less than the chart's grace period, and more than the handlers of plugins get
-	stopLimit   = 10 * time.Second
-)
-
-// awaitStop waits until a stopping agent is done, but not for a hook that hangs.
-func (a *agent) awaitStop(done <-chan struct{}) error {
-	for began, pause := time.Now(), stopWarning; ; pause = stopLimit - stopWarning {
-		select {
-		case <-done:
-			return nil
-		case <-time.After(pause):
-		}
-
-		var errs []error
-		for _, h := range a.calls.Running() {
-			a.log.Warn("the agent cannot stop, because a hook has not returned", "feature", h.Feature, "hook", h.Name)
-			errs = append(errs, fmt.Errorf("stop the agent: %v has not returned after %v", h, stopLimit))
-		}
-		if len(errs) > 0 && time.Since(began) >= stopLimit {
-			return errors.Join(errs...)
-		}
-	}
 }

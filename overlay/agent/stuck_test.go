@@ -115,18 +115,3 @@ func TestAHookThatUsesUpItsTimeIsNamed(t *testing.T) {
 	require.ErrorIs(t, err, context.DeadlineExceeded)
 	require.ErrorContains(t, err, "doorman")
 }
-
-func TestAStoppingAgentGivesUpOnlyOnHooks(t *testing.T) {
-	synctest.Test(t, func(t *testing.T) {
-		done := make(chan struct{})
-		a := agentWith(t, Services{}, Hooks{Run: func(context.Context) error { <-done; return nil }})
-		go func() { _ = a.hooks[0].Run(t.Context()) }()
-
-		began := time.Now()
-		require.ErrorContains(t, a.awaitStop(done), "the hook Run of the feature doorman")
-		require.Equal(t, stopLimit, time.Since(began))
-
-		time.AfterFunc(time.Minute, func() { close(done) })
-		require.NoError(t, agentWith(t, Services{}, Hooks{}).awaitStop(done))
-	})
-}

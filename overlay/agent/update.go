@@ -187,7 +187,6 @@ func (a *agent) wantConflist(ctx context.Context) {
 	case a.dry || a.converged(a.pods.Essential()):
 		a.pods.SetConflist(content, self.PodCIDRs)
 		a.files.Set(content, self.PodCIDRs)
-		a.desired.Store(&content)
 	}
 }
 
@@ -258,51 +257,9 @@ func (a *agent) advertisement() Advertisement {
 	return ad
 }
 
-// There are two kinds of readiness. The node's is lenient, because Kubernetes evicts the pods of a Node that is not
-// ready. The agent's is strict, because it is all that keeps a broken upgrade from the next node. The probes take no
-// lock of the agent, so that they answer while a round hangs.
-
-func (a *agent) health() error {
-	if err := a.mounts.Replaced(); err != nil {
-		a.logReplaced.Do(func() { a.log.Error("the liveness probe fails", "reason", err, "code", codes.DirectoryReplaced) })
-		return err
-	}
-	if err := a.calls.Health(); err != nil {
-		return err
-	}
-	return status.Health(a.network.Engine.Status())
-}
-
-func (a *agent) readiness() error {
-	err := a.checkReady()
-	if err == nil {
-		a.wasReady.Store(true)
-	}
-
-	// The kubelet sends no liveness probe until this one has passed as the startup probe.
-	if !a.wasReady.Load() {
-		if replaced := a.mounts.Replaced(); replaced != nil {
-			a.fail(replaced)
-		}
-	}
-	return err
-}
-
-func (a *agent) checkReady() error {
-	switch r := a.lastReport(); {
-	case !r.Ready:
-		return errors.New(r.Reason)
-	case r.Inherited:
-		const reason = "pods can still be attached, but this agent has not reconciled the node yet"
-		return errors.New(strings.Join(append([]string{reason}, r.Blockers...), "; "))
-	case a.opts.StatusFile != "": // ADD reads the file, which lags behind the report
-		return errors.Join(a.health(), status.Ready(a.opts.StatusFile))
-	}
-	return a.health()
-}
-
+// strictReadiness also fails while a rollout must not move on to the next node.
 func (a *agent) strictReadiness() error {
-	if err := a.readiness(); err != nil {
+	if err := a.probes.Ready(); err != nil {
 		return err
 	}
 	if blockers := a.lastReport().Blockers; len(blockers) > 0 {

@@ -69,7 +69,7 @@ func (k *Keeper) writtenDirs(conflist []byte) (dirs []writtenDir) {
 }
 
 // Unwritable returns a finding if an ADD with the desired conflist could not write its files.
-func (k *Keeper) Unwritable() reconcile.Findings { return k.unwritableDirs(k.writtenDirs(k.wanted)) }
+func (k *Keeper) Unwritable() reconcile.Findings { return k.unwritableDirs(k.writtenDirs(k.Wanted())) }
 
 // unwritableDirs returns a finding for the first directory with each kind of fault, because most share one disk.
 func (k *Keeper) unwritableDirs(dirs []writtenDir) (found reconcile.Findings) {

@@ -27,8 +27,8 @@ import (
 	"github.com/cnikit/cnikit/reconcile"
 )
 
-// A Keeper keeps conflist and executables as targets of an engine. Only [Keeper.Usage] and [Keeper.Filled] are safe for
-// concurrent use.
+// A Keeper keeps conflist and executables as targets of an engine. Only [Keeper.Wanted], [Keeper.Usage] and
+// [Keeper.Filled] are safe for concurrent use.
 type Keeper struct {
 	Settings
 	MadeFor      []netip.Prefix     // Pod CIDRs of the present conflist; nil: unknown
@@ -46,7 +46,6 @@ type Keeper struct {
 
 	made         *rendering         // by the last call of Make; nil: it must render again
 	inspected    *inspection        // by the last call of Findings; nil: it must read the directories again
-	wanted       []byte             // by the last call of Set
 	kept         []byte             // our part of the present conflist; nil: not needed yet, or absent
 	lowered      reconcile.Findings // why the conflist lacks versions
 	portsIgnored error              // why hostPort is ignored
@@ -55,6 +54,7 @@ type Keeper struct {
 	unwritable   reconcile.Findings // directories that fail every ADD, at the last refresh
 	disks        host.Disks
 
+	wanted atomic.Pointer[[]byte] // by the last call of Set
 	usage  atomic.Pointer[[]ipam.SetUsage]
 	filled chan struct{}
 }
@@ -192,12 +192,16 @@ func (s Settings) Invalid(err error) reconcile.Findings {
 	return text.Findings(codes.InvalidConflist, s.Path(), err)
 }
 
+// Wanted returns the desired conflist, or nil before the first one.
+func (k *Keeper) Wanted() []byte { return *cmp.Or(k.wanted.Load(), new([]byte)) }
+
 // Set makes a conflist the desired one.
 func (k *Keeper) Set(content []byte, podCIDRs []netip.Prefix) {
-	if !bytes.Equal(content, k.wanted) {
+	if !bytes.Equal(content, k.Wanted()) {
 		k.inspected = nil
 	}
-	k.wanted, k.MadeFor = content, podCIDRs
+	k.wanted.Store(&content)
+	k.MadeFor = podCIDRs
 	k.target.Replace(map[string]install.File{k.Name: {Content: content}})
 
 	k.PodCIDRsFor, k.Subnets = "", nil
@@ -260,7 +264,7 @@ type inspection struct {
 }
 
 func (k *Keeper) inspect(present File) *inspection {
-	own := k.wanted
+	own := k.Wanted()
 	if own == nil {
 		own = k.withoutAppended(present.Text)
 	}

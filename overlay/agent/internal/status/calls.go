@@ -3,6 +3,7 @@ package status
 import (
 	"cmp"
 	"context"
+	"errors"
 	"fmt"
 	"log/slog"
 	"maps"
@@ -212,4 +213,29 @@ func hookFindings(hooks []Hook, format string) (found reconcile.Findings) {
 		})
 	}
 	return found
+}
+
+const (
+	stopWarning = 3 * time.Second // less than the chart's grace period, and more than the handlers of plugins get
+	stopLimit   = 10 * time.Second
+)
+
+// AwaitStop waits until a stopping agent is done, but not for a hook that hangs.
+func (c *Calls) AwaitStop(done <-chan struct{}) error {
+	for began, pause := time.Now(), stopWarning; ; pause = stopLimit - stopWarning {
+		select {
+		case <-done:
+			return nil
+		case <-time.After(pause):
+		}
+
+		var errs []error
+		for _, h := range c.Running() {
+			c.Log.Warn("the agent cannot stop, because a hook has not returned", "feature", h.Feature, "hook", h.Name)
+			errs = append(errs, fmt.Errorf("stop the agent: %v has not returned after %v", h, stopLimit))
+		}
+		if len(errs) > 0 && time.Since(began) >= stopLimit {
+			return errors.Join(errs...)
+		}
+	}
 }

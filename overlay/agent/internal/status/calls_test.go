@@ -161,3 +161,19 @@ func TestASecondPodRemovesTheDoubt(t *testing.T) {
 		require.False(t, report().TryAdd)
 	})
 }
+
+func TestAStoppingAgentGivesUpOnlyOnHooks(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		done := make(chan struct{})
+		calls := &Calls{Log: slog.New(slog.DiscardHandler)}
+		run := calls.Begin(t.Context(), Hook{Feature: "doorman", Name: "Run", Role: Endless})
+
+		began := time.Now()
+		require.ErrorContains(t, calls.AwaitStop(done), "the hook Run of the feature doorman")
+		require.Equal(t, stopLimit, time.Since(began))
+
+		run.End(true)
+		time.AfterFunc(time.Minute, func() { close(done) })
+		require.NoError(t, calls.AwaitStop(done))
+	})
+}

@@ -35,6 +35,8 @@ type Reporter struct {
 	// Share may add to each report, even an unchanged one. before is the last report, perhaps an earlier agent's, or nil.
 	Share func(r, before *Report)
 
+	Excuses Excuses // for Share
+
 	last      atomic.Pointer[Report]
 	earlier   *Report         // of an earlier agent, until newer data arrives; nil: absent, or not ready
 	converged map[string]bool // targets that the reports show as converged
