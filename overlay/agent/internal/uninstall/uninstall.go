@@ -264,7 +264,7 @@ func (r removal) inventory() []string {
 		file("conflist", r.Files.Path())
 	}
 
-	desc, _ := overlay.Describe(r.Backend)
+	desc := r.Backend.Describe()
 	links, _ := host.Links() // after an error, the list is without interfaces
 	for _, link := range links {
 		sameKind := link.Kind != "" && link.Kind == desc.DeviceKind
