@@ -60,9 +60,8 @@ type agent struct {
 	changes   status.Changes
 	calls     status.Calls
 	probes    status.Probes
-	portBusy  atomic.Bool // another program listens on the -http port
-	restoring atomic.Bool // the pod hooks are running for the recorded pods
-	refreshes chan struct{}
+	portBusy  atomic.Bool   // another program listens on the -http port
+	restoring atomic.Bool   // the pod hooks are running for the recorded pods
 	restored  chan struct{} // closed when podAdded has run for the recorded pods
 
 	updating     sync.Mutex // guards the rest
@@ -72,8 +71,7 @@ type agent struct {
 	notReady     reconcile.Findings // why no conflist could attach pods
 	mtu          int                // the pod MTU at the last update
 	receiving    bool               // the backend's essential targets had converged at the last refresh
-	refreshed    time.Time          // of the last refresh
-	postponed    bool               // a timer will cause the next one
+	pacer        pacer
 	stranded     pods.Stranded
 }
 
@@ -86,7 +84,8 @@ func newAgent(ctx context.Context, o *options, dry bool) (*agent, error) {
 		o.Log = slog.New(slog.DiscardHandler)
 	}
 
-	a := &agent{opts: o, log: o.Log, dry: dry, refreshes: make(chan struct{}, 1), restored: make(chan struct{})}
+	a := &agent{opts: o, log: o.Log, dry: dry, restored: make(chan struct{})}
+	a.pacer.due = make(chan struct{}, 1)
 	a.calls.Log, a.calls.Changed = a.log, a.refreshSoon
 	a.faults.Changed = a.refreshSoon
 	a.migration = flannel.NewMigration(o.flannelConfig(), &a.faults)

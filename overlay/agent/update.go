@@ -22,14 +22,14 @@ import (
 )
 
 // refreshSoon makes keepFresh call refresh. Unlike refresh, hooks may call it.
-func (a *agent) refreshSoon() { wait.Notify(a.refreshes) }
+func (a *agent) refreshSoon() { wait.Notify(a.pacer.due) }
 
 func (a *agent) keepFresh(ctx context.Context) error {
 	for {
 		select {
 		case <-ctx.Done():
 			return nil
-		case <-a.refreshes:
+		case <-a.pacer.due:
 			a.refresh(ctx)
 		}
 	}
@@ -45,8 +45,7 @@ func (a *agent) refresh(ctx context.Context) {
 	a.updating.Lock()
 	defer a.updating.Unlock()
 
-	a.refreshed = time.Now()
-	a.postponed = false
+	a.pacer.begin()
 	a.receiving = a.converged(a.description.Essential...)
 	a.wantConflist(ctx)
 	for _, h := range a.hooks {
@@ -59,11 +58,8 @@ func (a *agent) refresh(ctx context.Context) {
 	a.reporter.Update(a.statusFacts())
 }
 
-// refreshPause is the least time between the refreshes for rounds that found everything in order. Each starting pod
-// causes such rounds.
-const refreshPause = time.Second
-
-// postponesRefresh reports whether the refresh for a round can wait, and then schedules it.
+// postponesRefresh reports whether the refresh for a round can wait, and then schedules it. Each starting pod causes
+// rounds that find everything in order.
 func (a *agent) postponesRefresh(r reconcile.Round) bool {
 	last := a.lastReport()
 	healthy := last.Ready && !last.Inherited && len(last.Blockers) == 0
@@ -73,11 +69,30 @@ func (a *agent) postponesRefresh(r reconcile.Round) bool {
 
 	a.updating.Lock()
 	defer a.updating.Unlock()
+	return a.pacer.postpone()
+}
 
-	left := refreshPause - time.Since(a.refreshed)
-	if left > 0 && !a.postponed {
-		a.postponed = true
-		time.AfterFunc(left, a.refreshSoon) //nolint:forbidigo // it only signals keepFresh
+// A pacer schedules the refreshes. Only due is safe for concurrent use.
+type pacer struct {
+	due       chan struct{}
+	last      time.Time
+	postponed bool // a timer will signal due
+}
+
+// begin records the start of a refresh.
+func (p *pacer) begin() {
+	p.last = time.Now()
+	p.postponed = false
+}
+
+// postpone reports whether the last refresh is too recent for another one, and then schedules that.
+func (p *pacer) postpone() bool {
+	const leastPause = time.Second
+
+	left := leastPause - time.Since(p.last)
+	if left > 0 && !p.postponed {
+		p.postponed = true
+		time.AfterFunc(left, func() { wait.Notify(p.due) }) //nolint:forbidigo // it only signals keepFresh
 	}
 	return left > 0
 }
