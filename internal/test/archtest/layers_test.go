@@ -93,6 +93,10 @@ var layerRules = []layerRule{
 		deny: `overlay/agent/...|examples/...`, why: "each package must work without it",
 	},
 	{
+		name: "the agent's parts are below it", from: `overlay/agent/internal/...`, deny: `overlay/agent`,
+		why: "a part gets the few values that it needs, not the whole agent",
+	},
+	{
 		name: "kernel access is at the bottom", from: `internal/kernel/...`,
 		deny: `(cni|ipam|reconcile|overlay|datapath)/...`, why: "all families share it",
 	},
@@ -173,6 +177,7 @@ func TestEachLayerRuleFindsAFault(t *testing.T) {
 		{"cni/repair", "overlay"},
 		{"overlay/filter", "overlay/vxlan"},
 		{"overlay/policy", "overlay/agent/internal/host"},
+		{"overlay/agent/internal/manifest", "overlay/agent"},
 		{"internal/kernel/nat", "cni"},
 		{"examples/macvlan", "cni/cnitest"},
 	} {
