@@ -152,8 +152,8 @@ func (o *options) configure(ctx context.Context, f *cli.Flags, checks ...func() 
 	return firstError(checks...)
 }
 
-// defaultCache returns the path of the stored topology. Earlier releases ignored a DataDir that a feature had set, so
-// their file in flagDataDir stays in use.
+// defaultCache returns the path of the stored topology. A node may have stored it in flagDataDir although a feature
+// has changed DataDir, and that file stays in use.
 func (o *options) defaultCache(flagDataDir string) string {
 	name := ".cnikit-topology-" + o.Network // not a valid network name, so it cannot collide with a lease directory
 	if !host.HasFile(o.DataDir, name) && host.HasFile(flagDataDir, name) {

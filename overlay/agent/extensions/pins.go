@@ -159,8 +159,8 @@ func programNameOf(id ebpf.ProgramID) string {
 	return info.Name
 }
 
-// uninstallEntrypoints removes the recorded pins. It also cleans the default directories, because earlier agents
-// deleted the symlink if they could not see the bpffs.
+// uninstallEntrypoints removes the recorded pins. It also cleans the default directories, because a node may have
+// pins there whose symlink was deleted by an agent that could not see the bpffs.
 func uninstallEntrypoints(ctx context.Context, c agent.Config) error {
 	err := removeEntrypoints(ctx, c)
 

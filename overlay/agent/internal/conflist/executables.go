@@ -360,8 +360,8 @@ func versionFindings(err error) (found reconcile.Findings) {
 }
 
 // containerd runs a plugin of the type loopback for each pod. The name belongs to the reference plugins, so ours is
-// only a fallback. It has its own installation record, because older agents would otherwise remove it, or fail to
-// uninstall after it was replaced.
+// only a fallback. It has its own installation record, because another program may replace it, and it may stay after
+// an uninstall.
 
 // newLoopback returns the target that installs a file as loopback.
 func (s Settings) newLoopback(source string) (*install.Executables, error) {
@@ -382,7 +382,7 @@ func (s Settings) loopbackSource(ctx context.Context) string {
 
 	for _, name := range []string{"cnikit-loopback", BridgeType, PTPType, LoopbackType} {
 		path := filepath.Join(s.From, name)
-		// An agent with plugins refuses VERSION under a wrong name, but an earlier cnikit-bridge answers under any.
+		// An agent with plugins refuses VERSION under a wrong name, but a single plugin answers under any.
 		if askAsLoopback(ctx, path, "supportedVersions", "CNI_COMMAND=VERSION") &&
 			askAsLoopback(ctx, path, loopback.Plugin().About) {
 			return path
@@ -401,7 +401,7 @@ func askAsLoopback(ctx context.Context, path, want string, env ...string) bool {
 	cmd.Args[0] = LoopbackType
 	cmd.Env = append([]string{}, env...) // not nil, which would inherit our environment
 	cmd.Stdin = strings.NewReader(`{"cniVersion":"1.0.0"}`)
-	output, _ := cmd.CombinedOutput() // older plugins exit with an error after printing their description
+	output, _ := cmd.CombinedOutput() // only the output counts
 	return bytes.Contains(output, []byte(want))
 }
 

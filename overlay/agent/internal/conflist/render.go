@@ -144,7 +144,7 @@ func (s Settings) withAgentKeys(conflist []byte) ([]byte, error) {
 			plugin["rulesDir"], changed = dir, true
 		}
 		if ours && bytes.Equal(plugin["readyFile"], statusFile) && plugin["addNeedsReady"] == nil {
-			plugin["addNeedsReady"], changed = json.RawMessage("true"), true // the template predates the key
+			plugin["addNeedsReady"], changed = json.RawMessage("true"), true // a stored template may lack the key
 		}
 		return changed
 	})

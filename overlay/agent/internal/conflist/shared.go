@@ -90,8 +90,8 @@ func (s Settings) splitPlugins(wanted, present []byte) (own []json.RawMessage, a
 	return own, appended
 }
 
-// isReplaced reports whether a new plugin of ours takes over the host ports or bandwidth limits of p, which may come
-// from the template of an agent that predates templateKey.
+// isReplaced reports whether a new plugin of ours takes over the host ports or bandwidth limits of p, which may be a
+// template's entry in a stored conflist that lacks templateKey.
 func isReplaced(p foreignPlugin, wanted, present []byte) bool {
 	return slices.ContainsFunc(KeysOf(wanted), func(ours Keys) bool {
 		shares := func(capability string) bool { return ours.Capabilities[capability] && p.Capabilities[capability] }
