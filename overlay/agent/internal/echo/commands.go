@@ -42,12 +42,12 @@ and changes nothing on the node.`,
 				return cli.Invalid("-listen", listen, "exactly one of server and client mode is required",
 					"set -listen for a server, or -to, -resolve or -api for a client")
 			case listen != "":
-				return Serve(ctx, text.List(listen), timeout)
+				return serve(ctx, text.List(listen), timeout)
 			}
 
-			results := Try(ctx, text.List(to), text.List(resolve), timeout)
+			results := tryAll(ctx, text.List(to), text.List(resolve), timeout)
 			if api {
-				results["api"] = TryAPI(ctx, timeout)
+				results["api"] = tryAPI(ctx, timeout)
 			}
 			return json.NewEncoder(stdout).Encode(results)
 		},

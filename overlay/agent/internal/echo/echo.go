@@ -21,8 +21,8 @@ const (
 	bulkBytes   = 64 << 10 // fits into the sockets' buffers, so the client can write it all before it reads
 )
 
-// Serve listens on the addresses and echoes what clients send, until ctx ends or the lifetime is over.
-func Serve(ctx context.Context, addresses []string, lifetime time.Duration) error {
+// serve listens on the addresses and echoes what clients send, until ctx ends or the lifetime is over.
+func serve(ctx context.Context, addresses []string, lifetime time.Duration) error {
 	var running sync.WaitGroup
 	defer running.Wait()
 	ctx, cancel := context.WithTimeout(ctx, lifetime)
@@ -58,19 +58,19 @@ func mirror(ctx context.Context, conn net.Conn) {
 	_ = conn.Close()
 }
 
-// A Result is the outcome for an address or a name. Released versions of kubectl-cnikit read its keys.
-type Result struct {
+// A result is the outcome for an address or a name. Released versions of kubectl-cnikit read its keys.
+type result struct {
 	Connected bool     `json:"connected,omitempty"` // small packets pass, so an error concerns the large ones
 	Addresses []string `json:"addresses,omitempty"` // of a name, or of the API server
 	Error     string   `json:"error,omitempty"`
 }
 
-// Try connects to the addresses and looks up the names, all at once. Each step may take the timeout.
-func Try(ctx context.Context, addresses, names []string, timeout time.Duration) map[string]Result {
+// tryAll connects to the addresses and looks up the names, all at once. Each step may take the timeout.
+func tryAll(ctx context.Context, addresses, names []string, timeout time.Duration) map[string]result {
 	var running sync.WaitGroup
 	var mu sync.Mutex
-	results := map[string]Result{}
-	start := func(targets []string, try func(context.Context, string, time.Duration) (Result, error)) {
+	results := map[string]result{}
+	start := func(targets []string, try func(context.Context, string, time.Duration) (result, error)) {
 		for _, target := range targets {
 			running.Go(func() {
 				r, err := try(ctx, target, timeout)
@@ -91,12 +91,12 @@ func Try(ctx context.Context, addresses, names []string, timeout time.Duration) 
 	return results
 }
 
-// TryAPI connects to the API server at the address that the kubelet gives each pod. It completes a TLS handshake,
+// tryAPI connects to the API server at the address that the kubelet gives each pod. It completes a TLS handshake,
 // because a proxy may accept a connection that it cannot forward.
-func TryAPI(ctx context.Context, timeout time.Duration) Result {
+func tryAPI(ctx context.Context, timeout time.Duration) result {
 	host, port := os.Getenv("KUBERNETES_SERVICE_HOST"), os.Getenv("KUBERNETES_SERVICE_PORT")
 	if host == "" || port == "" {
-		return Result{Error: "KUBERNETES_SERVICE_HOST or KUBERNETES_SERVICE_PORT is not set; run this in a pod"}
+		return result{Error: "KUBERNETES_SERVICE_HOST or KUBERNETES_SERVICE_PORT is not set; run this in a pod"}
 	}
 
 	// Test pods lack the cluster's CA. They send no request, so the server's identity does not matter.
@@ -109,9 +109,9 @@ func TryAPI(ctx context.Context, timeout time.Duration) Result {
 		return err
 	})
 	if err != nil {
-		return Result{Addresses: []string{host}, Error: "no TLS connection: " + err.Error()}
+		return result{Addresses: []string{host}, Error: "no TLS connection: " + err.Error()}
 	}
-	return Result{Addresses: []string{host}, Connected: true}
+	return result{Addresses: []string{host}, Connected: true}
 }
 
 // retry repeats an attempt until it succeeds or the timeout passes. Each attempt is short, because a connection that
@@ -127,7 +127,7 @@ func retry(ctx context.Context, timeout time.Duration, attempt func(context.Cont
 	}
 }
 
-func resolve(ctx context.Context, name string, timeout time.Duration) (r Result, err error) {
+func resolve(ctx context.Context, name string, timeout time.Duration) (r result, err error) {
 	err = retry(ctx, timeout, func(ctx context.Context) (err error) {
 		r.Addresses, err = net.DefaultResolver.LookupHost(ctx, name)
 		return err
@@ -137,7 +137,7 @@ func resolve(ctx context.Context, name string, timeout time.Duration) (r Result,
 
 // connect tests the path to an echo server with one byte, a full-size segment and bulk data. r.Connected is set once
 // the first byte has returned, even if a larger exchange fails.
-func connect(ctx context.Context, address string, timeout time.Duration) (r Result, err error) {
+func connect(ctx context.Context, address string, timeout time.Duration) (r result, err error) {
 	var conn net.Conn
 	err = retry(ctx, timeout, func(ctx context.Context) (err error) {
 		conn, err = new(net.Dialer).DialContext(ctx, "tcp", address)

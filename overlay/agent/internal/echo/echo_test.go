@@ -43,27 +43,27 @@ func TestTryTellsLargePacketsFromSmallOnes(t *testing.T) {
 		conn.Close()
 	})
 	mute := server(t, func(conn net.Conn) { conn.Close() })
-	results := Try(t.Context(), []string{good, narrow, mute}, []string{"127.0.0.1"}, time.Minute)
-	assert.Equal(t, Result{Connected: true}, results[good])
+	results := tryAll(t.Context(), []string{good, narrow, mute}, []string{"127.0.0.1"}, time.Minute)
+	assert.Equal(t, result{Connected: true}, results[good])
 	assert.True(t, results[narrow].Connected)
 	assert.NotEmpty(t, results[narrow].Error)
 	assert.False(t, results[mute].Connected)
 	assert.NotEmpty(t, results[mute].Error)
-	assert.Equal(t, Result{Addresses: []string{"127.0.0.1"}}, results["127.0.0.1"])
+	assert.Equal(t, result{Addresses: []string{"127.0.0.1"}}, results["127.0.0.1"])
 }
 
 func TestTryAPINeedsAHandshake(t *testing.T) {
-	try := func(address string, timeout time.Duration) Result {
+	try := func(address string, timeout time.Duration) result {
 		host, port, err := net.SplitHostPort(address)
 		require.NoError(t, err)
 		t.Setenv("KUBERNETES_SERVICE_HOST", host)
 		t.Setenv("KUBERNETES_SERVICE_PORT", port)
-		return TryAPI(t.Context(), timeout)
+		return tryAPI(t.Context(), timeout)
 	}
 
 	api := httptest.NewTLSServer(nil)
 	defer api.Close()
-	assert.Equal(t, Result{Connected: true, Addresses: []string{"127.0.0.1"}},
+	assert.Equal(t, result{Connected: true, Addresses: []string{"127.0.0.1"}},
 		try(api.Listener.Addr().String(), time.Minute))
 
 	mute := try(server(t, func(conn net.Conn) { conn.Close() }), time.Millisecond)
@@ -73,12 +73,12 @@ func TestTryAPINeedsAHandshake(t *testing.T) {
 }
 
 func TestTryGivesUp(t *testing.T) {
-	assert.NotEmpty(t, Try(t.Context(), []string{"127.0.0.1:0"}, nil, time.Millisecond)["127.0.0.1:0"].Error)
+	assert.NotEmpty(t, tryAll(t.Context(), []string{"127.0.0.1:0"}, nil, time.Millisecond)["127.0.0.1:0"].Error)
 }
 
 func TestServeEndsByItself(t *testing.T) {
-	require.NoError(t, Serve(t.Context(), []string{"127.0.0.1:0", "127.0.0.1:0"}, time.Millisecond))
-	require.Error(t, Serve(t.Context(), []string{"127.0.0.1:0", "no port"}, time.Hour))
+	require.NoError(t, serve(t.Context(), []string{"127.0.0.1:0", "127.0.0.1:0"}, time.Millisecond))
+	require.Error(t, serve(t.Context(), []string{"127.0.0.1:0", "no port"}, time.Hour))
 }
 
 func TestFullSegmentFillsTheLink(t *testing.T) {
