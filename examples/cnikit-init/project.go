@@ -222,7 +222,7 @@ func (p *project) nameReplacer() *strings.Replacer {
 	switch p.Kind {
 	case "network":
 		pairs = append(pairs, "mark = 156", "mark = "+strconv.Itoa(p.Mark), "9700", strconv.Itoa(p.Port))
-		// The example keeps the network's name and the prefix with which it was released.
+		// The example has a name and a prefix of its own, under which its nodes store leases and annotations.
 		pairs = append(pairs, `"routed"`, "name", "/run/routed", "/run/"+p.Name, `"cnikit.io"`, "name")
 	case "extension":
 		pairs = append(pairs, "/extensions/ports/", "/extensions/"+p.Name+"/")

@@ -13,7 +13,7 @@ import (
 )
 
 // attached is the set of a network's attachments. Each container is also listed without an interface name, because
-// leases from old versions name only the container.
+// the leases that old versions of host-local wrote name only the container.
 type attached map[ipam.Owner]bool
 
 func (a attached) add(containerID, ifName string) {

@@ -2,5 +2,5 @@
 // all plugins and selects one by its own file name, so a node needs only one file and links to it.
 //
 // To add a plugin, add a line to [All] and a folder beside this one, with the name of the plugin
-// and the main function of cnikit-bridge. The image then has the plugin.
+// and the main function of cnikit-bridge. "make image" then includes it; the Dockerfile needs a link.
 package plugins

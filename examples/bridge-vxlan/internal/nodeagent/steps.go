@@ -51,7 +51,7 @@ func previousStep(c agent.Config) tunnelStep {
 		Features struct{ Tunnel tunnelDetails }
 	}
 	content, _ := os.ReadFile(c.StatusFile)
-	_ = json.Unmarshal(content, &status) // with a missing or older file, we fall back to the devices
+	_ = json.Unmarshal(content, &status) // if the file is missing or names no backend, we go by the devices
 
 	switch last := status.Features.Tunnel; {
 	case last.SkippedFrom != nil:
