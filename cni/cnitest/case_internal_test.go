@@ -27,7 +27,7 @@ func TestEveryRuleForPluginsHasACaseOrAReason(t *testing.T) {
 		forPlugins := slices.ContainsFunc(r.Actors, func(actor string) bool { return actor != "runtime" })
 		uncovered := forPlugins && !covered[r.Number]
 		hasReason := rows[i][6] != ""
-		require.Equal(t, uncovered, hasReason, "rule %d needs either a case or a reason for its absence: %s", r.Number, r.Text)
+		require.Equal(t, uncovered, hasReason, "rule %d needs either a case or a reason for its absence", r.Number)
 	}
 }
 
