@@ -8,8 +8,6 @@ import (
 	"net/netip"
 
 	"github.com/cnikit/cnikit/internal/kernel/nft"
-	"github.com/cnikit/cnikit/internal/kernel/nl"
-	"github.com/cnikit/cnikit/overlay"
 )
 
 // table cannot exist on this platform, where no [nft.Conn] can be opened.
