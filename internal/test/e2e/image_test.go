@@ -48,7 +48,8 @@ func namedImageOf(t *testing.T, tree, ref string) string {
 
 // describeCommit names the commit of a tree, or returns "" if it is no clone.
 func describeCommit(t *testing.T, tree string) string {
-	describe := exec.CommandContext(t.Context(), "git", "-C", tree, "describe", "--tags", "--always", "--dirty", "--abbrev=12")
+	describe := exec.CommandContext(t.Context(), "git", "describe", "--tags", "--always", "--dirty", "--abbrev=12")
+	describe.Dir = tree
 	out, _ := describe.Output()
 	return strings.TrimSpace(string(out))
 }
