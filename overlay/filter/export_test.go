@@ -35,3 +35,11 @@ func (f *Backend) RemovalPending() bool {
 	defer f.flows.mu.Unlock()
 	return !f.flows.inForce || f.flows.pending
 }
+
+// OpenedChains describes the chains whose drop policy our rules override.
+func (f *Backend) OpenedChains() (chains []string) {
+	for _, o := range f.openings() {
+		chains = append(chains, o.Chain)
+	}
+	return chains
+}

@@ -170,18 +170,10 @@ func (f *Backend) openings() []firewall.Opening {
 	return f.forwardCheck.cache.Opened
 }
 
-// OpenedChains describes the chains whose drop policy our rules override, as of the last observation or
-// [Backend.Obstacles].
-func (f *Backend) OpenedChains() (chains []string) {
-	for _, o := range f.openings() {
-		chains = append(chains, o.Chain)
-	}
-	return chains
-}
-
-// ForwardFindings returns a note for each of [Backend.OpenedChains] that says what strangers can reach, and a warning
-// for each host port whose verdict in the host's input chains cannot be told. If an earlier release had opened such a
-// port, it stays open, and a blocker comes with the warning. It does no I/O.
+// ForwardFindings returns a note for each chain whose drop policy our rules override, which says what strangers can
+// reach, and a warning for each host port whose verdict in the host's input chains cannot be told. If an earlier
+// release had opened such a port, it stays open, and a blocker comes with the warning. It does no I/O, and describes
+// the last observation or call of [Backend.Obstacles].
 func (f *Backend) ForwardFindings() (found reconcile.Findings) {
 	for _, o := range f.openings() {
 		found = append(found, openedNote(o))

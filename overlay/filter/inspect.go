@@ -253,7 +253,7 @@ func (f *Backend) podObstacles(all *paths, results []firewall.Result, pending bo
 		case admitsSomePorts:
 			level = reconcile.Advisory
 			fix = "unless that is intended, " + fix
-		case slices.Equal(cut[c], []string{toHostPorts}) && len(f.OpenedChains()) > 0: // as on any closed host
+		case slices.Equal(cut[c], []string{toHostPorts}) && len(f.openings()) > 0: // as on any closed host
 			level = reconcile.Advisory
 			fix = "unless that is intended, accept incoming connections to the host ports, " +
 				"or forwarded packets to the pods' container ports"
