@@ -218,9 +218,9 @@ func CheckKernel() error {
 	return nil
 }
 
-// CheckBridges returns an error if the kernel cannot pass bridged packets to the rules, which needs br_netfilter.
+// checkBridges returns an error if the kernel cannot pass bridged packets to the rules, which needs br_netfilter.
 // It does not change anything.
-func CheckBridges() error {
+func checkBridges() error {
 	c, err := nl.Open()
 	if err != nil {
 		return err
@@ -249,7 +249,7 @@ func (k *kernel) makeBridgeCallRules() error {
 	if err := nl.EnableBridgeNetfilter(k.Bridge); err != nil {
 		return fmt.Errorf("policies may not be enforced between the pods of this node: %w", err)
 	}
-	return CheckBridges()
+	return checkBridges()
 }
 
 // moduleInterval is how often watchLinks looks for br_netfilter, whose removal causes no event.

@@ -85,7 +85,7 @@ func TestGuestWithoutBridgeNetfilter(t *testing.T) {
 	r := newTestNode(t)
 	r.withoutBridgeNetfilter = true
 	r.wire(TCP, UDP)
-	require.ErrorContains(t, CheckBridges(), "load the module br_netfilter")
+	require.ErrorContains(t, checkBridges(), "load the module br_netfilter")
 	r.enforce(Cluster{Pods: shop().Pods})
 	r.Sink().replace(shop())
 	r.must(r.Wait(t.Context(), attachmentOf(podAt(other, "other"))))
@@ -217,7 +217,7 @@ func TestNewOwnerDoesNotInheritConnections(t *testing.T) {
 // Hosts with bridges for virtual machines keep the sysctls at 0.
 func TestOnlyTheOwnBridgeIsFiltered(t *testing.T) {
 	r := newTestNode(t).wire(TCP, UDP)
-	r.must(r.node.Do(CheckBridges))
+	r.must(r.node.Do(checkBridges))
 	sysctls := []string{"net/bridge/bridge-nf-call-iptables", "net/bridge/bridge-nf-call-ip6tables"}
 	for _, key := range sysctls {
 		r.node.Sysctl(key, "0")
