@@ -5,7 +5,7 @@ set -euo pipefail
 cd "$(dirname "$0")/.."
 copy=$(mktemp -d)
 trap 'rm -rf "$copy"' EXIT
-git clone --quiet --no-checkout . "$copy" # the long tests build earlier releases
+git clone --quiet --no-checkout . "$copy" # the long tests build the last release
 git ls-files -z | tar -c --null -T - | tar -x -C "$copy"
 cd "$copy"
 GOTOOLCHAIN=$(scripts/toolchain.sh) # the newest may need a newer Go

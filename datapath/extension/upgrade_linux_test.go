@@ -21,10 +21,10 @@ import (
 
 const guestReleased = "/released"
 
-// buildReleased builds testdata/released in the tree of the commit 515930f15a, and returns its path.
+// buildReleased builds testdata/released in the tree of the last release, and returns its path.
 func buildReleased(t testing.TB) string {
 	const script = `cp -r "$TESTS/testdata/released" .; go build -buildvcs=false -ldflags='-s -w' -o "$BIN" ./released`
-	return filepath.Join(testenv.Released(t, "515930f15a", script), "released")
+	return filepath.Join(testenv.Released(t, script), "released")
 }
 
 // The release attaches an extension through a host, and a hook through package attach. This version takes both over,
@@ -49,15 +49,7 @@ func TestBothPinsOfTheReleaseAreTakenOver(t *testing.T) {
 	}
 	runReleased("1 1")
 	streams := []*traffic{startTraffic(t, hosted), startTraffic(t, own)}
-	links := func() (ids []link.ID) {
-		for _, dir := range []string{"/attachments", "-own"} {
-			l := must(link.LoadPinnedLink(must(filepath.Glob(r.options.Root + dir + "/a/links/*"))(t)[0], nil))(t)
-			ids = append(ids, must(l.Info())(t).ID)
-			require.NoError(t, l.Close())
-		}
-		return ids
-	}
-	linksBefore := links()
+	linksBefore := r.links()
 	r.register(extension.Extension{Name: "meter", Policy: extension.Always})
 
 	// takeOver checks the counts of the release, and that the variable has not lost the runs of the hooks.
@@ -82,7 +74,7 @@ func TestBothPinsOfTheReleaseAreTakenOver(t *testing.T) {
 			return a.Active().Collection.Variables[variable].Get(&runsBefore) == nil && runsBefore > 0
 		})
 		_, err := a.Apply(ownPlan(t, release{Variant: swapped}, names...), nil)
-		require.ErrorIs(t, err, ebpf.ErrMapIncompatible, "the layout comes from the kernel")
+		require.ErrorIs(t, err, ebpf.ErrMapIncompatible)
 		plan := ownPlan(t, v, names...)
 		c := must(a.Apply(plan, nil))(t).Collection
 		var value [2]uint64
@@ -101,15 +93,29 @@ func TestBothPinsOfTheReleaseAreTakenOver(t *testing.T) {
 	r.stop()
 	takeOver(release{Variant: more, Entries: 16}, []string{"added", "count"}, 2)
 
-	require.Equal(t, linksBefore, links())
+	require.Equal(t, linksBefore, r.links())
 	for _, s := range streams {
 		require.NotZero(t, s.sent.Load())
 		require.Zero(t, s.received.Load())
 	}
 }
 
+// links returns the links of the host's attachment "a", and of the one beside its root.
+func (r *rig) links() (ids []link.ID) {
+	for _, dir := range []string{"/attachments", "-own"} {
+		l := must(link.LoadPinnedLink(must(filepath.Glob(r.options.Root + dir + "/a/links/*"))(r.t)[0], nil))(r.t)
+		ids = append(ids, must(l.Info())(r.t).ID)
+		require.NoError(r.t, l.Close())
+	}
+	return ids
+}
+
 // ownPlan returns a plan with hooks of one object that drops all packets.
 func ownPlan(t *testing.T, v release, names ...string) *datapath.Plan {
+	return planWith(t, pod("").Spec, v, names...)
+}
+
+func planWith(t *testing.T, spec *ebpf.CollectionSpec, v release, names ...string) *datapath.Plan {
 	object := compile(t, "state.c", strings.Fields(v.Variant)...)
 	code := must(ebpf.LoadCollectionSpecFromReader(bytes.NewReader(object)))(t)
 	code.Maps["flows"].MaxEntries = max(v.Entries, 8)
@@ -120,7 +126,7 @@ func ownPlan(t *testing.T, v release, names ...string) *datapath.Plan {
 			Owner: "acme.io", Name: name, Entrypoint: entry, Kind: datapath.Pre, Collection: code, Program: "count",
 		})
 	}
-	return must(datapath.NewPlan(pod("").Spec, hooks, datapath.Options{}))(t)
+	return must(datapath.NewPlan(spec, hooks, datapath.Options{}))(t)
 }
 
 // Cilium does not call a restarted process, so no host runs here.

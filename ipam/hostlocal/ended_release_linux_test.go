@@ -33,7 +33,7 @@ func (m *machine) run(executable, command, id string) string {
 func TestEndedLeasesAcrossUpgradeAndRollback(t *testing.T) {
 	testenv.Long(t)
 	const script = `go build -buildvcs=false -ldflags=-w -o "$BIN" ./examples/bridge-vxlan/cnikit-ipam`
-	release := filepath.Join(testenv.Released(t, testenv.LastRelease(t), script), "cnikit-ipam")
+	release := filepath.Join(testenv.Released(t, script), "cnikit-ipam")
 
 	t.Run("the release wrote the index", func(t *testing.T) {
 		m := newMachine(t)

@@ -8,7 +8,6 @@ import (
 	"github.com/stretchr/testify/require"
 
 	"github.com/cnikit/cnikit/internal/codes"
-	"github.com/cnikit/cnikit/internal/test/testenv"
 )
 
 // denyByDefault gives a host a firewall like ufw's. It admits the tunnel, the port 8080, and 8082 with a rate limit.
@@ -26,7 +25,7 @@ func (h *host) denyByDefault(t *testing.T) {
 
 func TestAClosedHostThroughAnUpgradeAndARollback(t *testing.T) {
 	long(t)
-	last := buildRelease(t, testenv.LastRelease(t), "cnikit-agent", "cnikit-bridge", "cnikit-ipam", "cnikit-portmap")
+	last := lastRelease(t)
 	c := newCluster(t, 2)
 	h := c.hosts[0]
 	h.flags = append(h.flags, "-accept-forward")

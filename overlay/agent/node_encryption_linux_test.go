@@ -13,7 +13,6 @@ import (
 
 	"github.com/cnikit/cnikit/cni/cnitest"
 	"github.com/cnikit/cnikit/internal/codes"
-	"github.com/cnikit/cnikit/internal/test/testenv"
 	"github.com/cnikit/cnikit/overlay/wireguard"
 )
 
@@ -97,7 +96,7 @@ func TestWireGuardAgent(t *testing.T) {
 // The releases write different IPv6 routes, and each replaces those of the other.
 func TestWireGuardThroughAnUpgradeAndARollback(t *testing.T) {
 	long(t)
-	last := buildRelease(t, testenv.LastRelease(t), "cnikit-agent", "cnikit-bridge", "cnikit-ipam", "cnikit-portmap")
+	last := lastRelease(t)
 	c := newWireGuardCluster(t)
 	for _, h := range c.hosts {
 		h.flags = append(h.flags, "-backend=wireguard")

@@ -17,9 +17,6 @@ import (
 
 // The tests of package cni/repair cover each kind of frame. These cover what only a whole agent shows.
 
-// beforeNeighbors is the last commit whose pods could take each other's traffic.
-const beforeNeighbors = "4af5da6f7d"
-
 func (p *pod) port() string { return netif.HostName(p.name, "eth0") }
 
 // answersFor reports whether a pod can answer for an address on the bridge. Nobody else may have the address.
@@ -42,7 +39,7 @@ func (h *host) awaitProtected(t *testing.T, pods ...*pod) {
 func TestPodsAreProtectedThroughAnUpgradeAndARollback(t *testing.T) {
 	long(t)
 	testenv.BridgeNetfilter(t)
-	old := buildRelease(t, beforeNeighbors, "cnikit-agent", "cnikit-bridge", "cnikit-ipam", "cnikit-portmap")
+	old := lastRelease(t) // its pods can take each other's traffic
 	h := newHost(t, nodeA())
 	h.flags = append(h.flags, "-plugin=bridge")
 	change := func(r release) {

@@ -82,7 +82,7 @@ import (
 //	api        the fake Kubernetes API
 //	traffic    TCP streams, echo servers and packet capture
 //	matrix     the clients and servers of TestTraffic
-//	release    upgrade from earlier commits
+//	release    this release and the last one
 //	policy     a node with NetworkPolicies
 //	extension  eBPF extensions and foreign programs
 //	wireguard  clusters that encrypt, and their keys

@@ -38,7 +38,7 @@ func TestTheirLoader(t *testing.T) {
 	t.Run("build the example", func(t *testing.T) {
 		t.Chdir("../../..") // it has the requirements of the SDK
 		const example = "./examples/datapath-extension"
-		released := testenv.Released(t, "7395ffa00e", `go build -buildvcs=false -ldflags=-w -o "$BIN" `+example)
+		released := testenv.Released(t, `go build -buildvcs=false -ldflags=-w -o "$BIN" `+example)
 		files["/released"] = must(os.ReadFile(filepath.Join(released, "datapath-extension")))(t)
 		files["/example"] = must(os.ReadFile(testenv.Build(t, example)))(t)
 	})

@@ -69,8 +69,8 @@ func Toolchain() string {
 	return "GOTOOLCHAIN=auto"
 }
 
-// Releases returns the commits and tags that this commit must stay compatible with, oldest first.
-func Releases(t testing.TB) []string {
+// LastRelease returns the tag or commit that this one is upgraded from, and rolled back to.
+func LastRelease(t testing.TB) string {
 	t.Helper()
 	list := exec.Command(above(t, filepath.Join("scripts", "releases.sh")))
 	list.Stderr = t.Output()
@@ -78,31 +78,16 @@ func Releases(t testing.TB) []string {
 	if err != nil {
 		t.Fatalf("list the releases, which needs a clone: %v", err)
 	}
-	return strings.Fields(string(out))
-}
 
-// StateWriters returns the commits whose stored state must still open, oldest first: those that introduced a format,
-// and then the [Releases]. Tests of all but the last belong in [Soak], because each is compiled anew.
-func StateWriters(t testing.TB) []string {
-	t.Helper()
-	unreleased := []string{
-		"e52adee288", "515930f15a", "4992cb1f42", "891295216a", "11ec3462ba", "7395ffa00e", "6379f573ef", "058b865b2b",
-		"f2c4f93722",
-	}
-	return append(unreleased, Releases(t)...)
-}
-
-// LastRelease returns the last of the [Releases].
-func LastRelease(t testing.TB) string {
-	t.Helper()
-	all := Releases(t)
+	all := strings.Fields(string(out))
 	return all[len(all)-1]
 }
 
-// Released runs a shell script in the tree of an earlier commit, and returns $BIN, into which the script has built
+// Released runs a shell script in the tree of the [LastRelease], and returns $BIN, into which the script has built
 // programs. $TESTS is the test's directory. The programs are cached as in [Build].
-func Released(t testing.TB, commit, script string) string {
+func Released(t testing.TB, script string) string {
 	t.Helper()
+	commit := LastRelease(t)
 	dir, done := buildDir(t, commit+" "+script)
 	defer done()
 

@@ -1,4 +1,4 @@
-// This program is built in the tree of a released commit. It runs a host with an extension, and an attachment of its
+// This program is built in the tree of the last release. It runs a host with an extension, and an attachment of its
 // own, which all drop the packets of a namespace. It adds 1 to an entry of each map, prints the entries, and ends.
 package main
 

@@ -121,23 +121,22 @@ func TestLoaderWithTheExample(t *testing.T) {
 
 	var programs map[string]*ebpf.Program
 	for i, step := range []struct {
-		what, program, entrypoint, pod string
-		args                           []string
-		verdict                        int32
+		what, program, arg string
+		verdict            int32
 	}{
-		{"release", "/released", "cil_to_container", "link 1", []string{"-count=69"}, pass},
-		{"upgrade", "/example", "cil_from_container", "pod shop/web", []string{"-count=69", "-direction=egress"}, pass},
-		{"restart", "/example", "cil_from_container", "pod shop/web", []string{"-drop=69", "-direction=egress"}, drop},
-		{"rollback", "/released", "cil_to_container", "link 1", []string{"-count=69"}, pass},
+		{"release", "/released", "-count=69", pass},
+		{"upgrade", "/example", "-count=69", pass},
+		{"restart", "/example", "-drop=69", drop},
+		{"rollback", "/released", "-count=69", pass},
 	} {
-		await := n.run(step.program, step.args...)
+		await := n.run(step.program, step.arg, "-direction=egress")
 		if step.what != "restart" { // Cilium does not notice one
 			var err error
 			programs, err = n.addPod(v2alpha1.AttachmentPolicyAlways)
 			require.NoError(t, err, step.what)
 		}
 
-		require.Equal(t, step.verdict, datapathtest.Run(t, programs[step.entrypoint], packet).Verdict, step.what)
-		await(fmt.Sprintf("%s: %d packets", step.pod, i+1))
+		require.Equal(t, step.verdict, datapathtest.Run(t, programs["cil_from_container"], packet).Verdict, step.what)
+		await(fmt.Sprintf("pod shop/web: %d packets", i+1))
 	}
 }
