@@ -270,3 +270,22 @@ func TestAnArchivedStatusRefusesOutdatedConflists(t *testing.T) {
 		require.Equal(t, cni.CodeTryAgain, cni.AsError(err).Code)
 	}
 }
+
+// The file doesn't say that its portmap came from a template, but with both plugins each port would be mapped twice.
+func TestOurPortmapReplacesTheOneInAStoredConflist(t *testing.T) {
+	t.Parallel()
+	h := newHost(t, nodeA())
+	h.put(t, "net.d/10-cnikit.conflist", readText(t, "testdata/515930f15a.conflist"))
+
+	h.start(t, h.pluginFlags(t)...)
+	h.awaitConflistWith(t, `"`+portmapType+`"`)
+	require.NotContains(t, readText(t, h.conflist()), `"portmap"`)
+}
+
+func TestPodsWaitForTheAgentWithAStoredTemplate(t *testing.T) {
+	t.Parallel()
+	h := newHost(t, nodeA())
+
+	h.startReady(t, h.pluginFlags(t, "-conflist-template", "testdata/515930f15a.template")...)
+	require.Contains(t, readText(t, h.conflist()), `"addNeedsReady": true`)
+}
