@@ -229,23 +229,24 @@ func TestRecordedAnswerServesWhileTheExtensionIsDown(t *testing.T) {
 	require.Equal(t, drop, r.verdict("late"))
 }
 
+func runsIn(t *testing.T, c *ebpf.Collection, plan *datapath.Plan) (n uint64) {
+	variable := c.Variables[plan.Variables(entry, "acme.io", "count")["runs"]]
+	require.NotNil(t, variable)
+	require.NoError(t, variable.Get(&n))
+	return n
+}
+
 // The recorded manifest has no variables, definitions of maps, or initial entries.
 func TestRecordedAttachmentKeepsItsData(t *testing.T) {
 	r, _ := newRecordedRig(t)
 	a := must(attach.Open(t.Context(), r.options.Root+"-own", "a"))(t)
 	defer a.Close()
 
-	runs := func(c *ebpf.Collection, plan *datapath.Plan) (n uint64) {
-		variable := c.Variables[plan.Variables(entry, "acme.io", "count")["runs"]]
-		require.NotNil(t, variable)
-		require.NoError(t, variable.Get(&n))
-		return n
-	}
 	call := func(c *ebpf.Collection, key uint32) (id ebpf.ProgramID) {
 		require.NoError(t, c.Maps["calls"].Lookup(key, &id))
 		return id
 	}
-	require.Equal(t, recordedRuns, runs(a.Active().Collection, ownPlan(t, release{}, "count")))
+	require.Equal(t, recordedRuns, runsIn(t, a.Active().Collection, ownPlan(t, release{}, "count")))
 	foreign := call(a.Active().Collection, 1)
 
 	// The recorded version began with the program "first" in its array.
@@ -265,9 +266,26 @@ func TestRecordedAttachmentKeepsItsData(t *testing.T) {
 	var flow [2]uint64
 	require.NoError(t, c.Maps[plan.Maps(entry, "acme.io", "count")["flows"]].Lookup(uint32(1), &flow))
 	require.Equal(t, [2]uint64{0, 1}, flow)
-	require.GreaterOrEqual(t, runs(c, plan), recordedRuns)
+	require.GreaterOrEqual(t, runsIn(t, c, plan), recordedRuns)
 	require.Equal(t, programID(t, c.Programs["second"]), call(c, 0))
 	require.Equal(t, foreign, call(c, 1))
+}
+
+// The recorded manifest has only a digest of all initial values, so it cannot tell which of them has changed.
+func TestRecordedVariablesYieldToNewInitialValues(t *testing.T) {
+	r, _ := newRecordedRig(t)
+	a := must(attach.Open(t.Context(), r.options.Root+"-own", "a"))(t)
+	defer a.Close()
+
+	code := must(ebpf.LoadCollectionSpecFromReader(bytes.NewReader(compile(t, "state.c"))))(t)
+	require.NoError(t, code.Variables["verdict"].Set(int32(drop)))
+	require.NoError(t, code.Variables["runs"].Set(2*recordedRuns))
+	hook := datapath.Hook{
+		Owner: "acme.io", Name: "count", Entrypoint: entry, Kind: datapath.Pre, Collection: code, Program: "count",
+	}
+	plan := must(datapath.NewPlan(pod("").Spec, []datapath.Hook{hook}, datapath.Options{}))(t)
+
+	require.GreaterOrEqual(t, runsIn(t, must(a.Apply(plan, nil))(t).Collection, plan), 2*recordedRuns)
 }
 
 // The first of these directories has no record, so its pins are known only by their digests and the kernel's names.
