@@ -63,8 +63,8 @@ type recordedPin struct {
 	Link                ebpf.ProgramID // a TCX link at the loopback interface
 }
 
-// restorePins recreates a recording in dir. The kernel cannot return a program in a form that loads, so each is replaced
-// by one that drops all packets. namespaces has the namespace for the points below each top directory.
+// restorePins recreates a recording in dir. The kernel cannot return a program in a form that loads, so each is
+// replaced by one that drops all packets. namespaces has the namespace for the points below each top directory.
 func restorePins(t *testing.T, file, dir string, namespaces map[string]*netns.NS) {
 	var r recording
 	require.NoError(t, json.Unmarshal(must(os.ReadFile("testdata/"+file))(t), &r))
@@ -171,9 +171,9 @@ func programID(t *testing.T, p *ebpf.Program) ebpf.ProgramID {
 	return id
 }
 
-// newRecordedRig returns a stopped host with the pins of 515930f15a, and the namespace of its attachment "a". Beside its
-// root is an attachment of package attach. When the test ends, no packet must have passed either, and both must still
-// have their links.
+// newRecordedRig returns a stopped host with the pins of 515930f15a, and the namespace of its attachment "a". Beside
+// its root is an attachment of package attach. When the test ends, no packet must have passed either, and both must
+// still have their links.
 func newRecordedRig(t *testing.T) (*rig, *netns.NS) {
 	testenv.BPF(t)
 	testenv.Since(t, 6, 6, "TCX")
