@@ -25,6 +25,15 @@ import (
 // it then keeps the name of each attachment.
 type Delegates []*Delegate
 
+// IfNames returns the interface names of the delegates.
+func (ds Delegates) IfNames() []string {
+	names := make([]string, len(ds))
+	for i, d := range ds {
+		names[i] = d.ifName
+	}
+	return names
+}
+
 // Add runs ADD in order and merges the results with [MergeResults]. If all delegates have a
 // Config, none of them gets the request's prevResult, so the merged result starts with
 // it. When a delegate fails, its DEL has run, and the DELs of the delegates before it
@@ -109,11 +118,7 @@ type boundCall struct {
 // calls returns the call of a command for each delegate, with its part of the request's
 // prevResult.
 func (ds Delegates) calls(command Command) []boundCall {
-	names := make([]string, len(ds))
-	for i, d := range ds {
-		names[i] = d.ifName
-	}
-
+	names := ds.IfNames()
 	calls := make([]boundCall, len(ds))
 	for i, d := range ds {
 		c := d.prepareCall(command)
