@@ -50,22 +50,6 @@ func ParseOwner(alias string) (o Owner, ok bool) {
 	return o, o.Validate() == nil
 }
 
-// Find returns the interface with the owner's alias, even if it was renamed. The error
-// matches [ErrNotFound] when no interface has the alias.
-func (n *Namespace) Find(o Owner) (Link, error) {
-	links, err := n.Links()
-	if err != nil {
-		return Link{}, err
-	}
-
-	for _, link := range links {
-		if link.Alias == o.Alias() {
-			return link, nil
-		}
-	}
-	return Link{}, fmt.Errorf("interface with the alias %q: %w", o.Alias(), ErrNotFound)
-}
-
 // Stale returns the interfaces that the plugin created for attachments of the network that
 // are no longer valid, for a GC to delete. It uses only Plugin and Network of the owner.
 func (n *Namespace) Stale(of Owner, valid func(Owner) bool) ([]Link, error) {

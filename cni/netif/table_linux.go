@@ -13,44 +13,6 @@ import (
 	"github.com/cnikit/cnikit/internal/kernel/nl"
 )
 
-// ReplaceRoutes adds routes as [Interface.AddRoutes] does, but each takes the place of the route with the
-// same destination, table and priority, through whichever interface. Packets have a route at every
-// moment. When ReplaceRoutes fails, it restores the routes that it replaced.
-func (i Interface) ReplaceRoutes(routes ...Route) error {
-	link, subnets, err := i.prepareRoutes(routes)
-	if err != nil {
-		return err
-	}
-
-	var done undoSteps
-	for _, route := range routes {
-		r := kernelRoute(route, link.Attrs().Index, subnets)
-		var old []netlink.Route
-		old, err = i.in.conn.RoutesWhere(&netlink.Route{Table: r.Table}, netlink.RT_FILTER_TABLE, familyOf(route.Dst),
-			func(h netlink.Route) bool { return routeDst(h) == route.Dst && h.Priority == r.Priority && h.Tos == 0 })
-		if err == nil {
-			err = nameLink(i.in.conn.ReplaceRoute(r), route, i.Name())
-		}
-		if err != nil {
-			break
-		}
-		done = append(done, func(n *Namespace) error { return n.restoreRoutes(r, old) })
-	}
-
-	return i.in.commitOrRollBack("routes of "+i.Name(), done, err)
-}
-
-// restoreRoutes undoes a replacement. It deletes r and adds all old routes that are missing, because the kernel
-// chose which of them r replaced.
-func (n *Namespace) restoreRoutes(r *netlink.Route, old []netlink.Route) error {
-	errs := []error{n.conn.DelRoute(r)}
-	for _, h := range slices.Backward(old) {
-		err := n.conn.AddRouteBeside(routeRequest(h))
-		errs = append(errs, unlessGone(unlessExists(err)))
-	}
-	return errors.Join(errs...)
-}
-
 // MoveRoutes moves the routes through the interface from one table to another; 0 is the main table. A [Rule]
 // then selects the packets that take them. The kernel's routes to the subnets of the addresses move, too.
 // The route to fe80::/64 stays, and so do IPv4 routes with several next hops. A moved route loses its

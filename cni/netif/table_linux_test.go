@@ -19,25 +19,6 @@ func (s space) exit(t *testing.T, to string) string {
 	return link.Name
 }
 
-func TestReplaceRoutes(t *testing.T) {
-	pod := twoNetworks(t)
-	before, net1 := pod.snapshot(t), pod.Named("net1")
-	refused := with(route("10.7.0.0/16", "10.2.0.1"), func(r *netif.Route) { r.Scope = new(int); *r.Scope = 254 })
-	require.Error(t, net1.ReplaceRoutes(route("10.9.0.0/16", "10.2.0.1"), route("::/0", "fd02::9"), refused))
-	require.Equal(t, before, pod.snapshot(t))
-
-	for range 2 {
-		require.NoError(t, net1.ReplaceRoutes(route("10.9.0.0/16", "10.2.0.1"), route("::/0", "fd02::9")))
-		require.Equal(t, "net1", pod.exit(t, "10.9.0.1"))
-		routes, err := net1.Routes()
-		require.NoError(t, err)
-		require.Contains(t, routes, route("::/0", "fd02::9"))
-	}
-	routes, err := pod.Named("eth0").Routes()
-	require.NoError(t, err)
-	require.NotContains(t, routes, route("10.9.0.0/16", "192.0.2.1"))
-}
-
 func TestMoveRoutes(t *testing.T) {
 	pod := twoNetworks(t)
 	before, eth0 := pod.snapshot(t), pod.Named("eth0")

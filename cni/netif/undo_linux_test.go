@@ -104,13 +104,10 @@ func TestUndo(t *testing.T) {
 			return h.AddRoutes(route("10.9.0.0/16", "192.0.2.1"), route("fd09::/64", ""))
 		},
 		"DeleteRoutes": func(h handles) error { return h.DeleteRoutes(route("10.9.0.0/16", "192.0.2.1")) },
-		"ReplaceRoutes": func(h handles) error {
-			return h.ReplaceRoutes(route("0.0.0.0/0", "10.1.0.9"), route("::/0", "fd00::9"), route("10.8.0.0/16", ""))
-		},
-		"MoveRoutes":  func(h handles) error { return h.MoveRoutes(0, 1000) },
-		"AddRules":    func(h handles) error { return h.pod.AddRules(rule, netif.Rule{Priority: 11, To: parse("::/0")[0]}) },
-		"DeleteRules": func(h handles) error { return h.pod.DeleteRules(rule) },
-		"MoveTo":      func(h handles) error { return second(h.MoveTo(h.other, "moved0")) },
+		"MoveRoutes":   func(h handles) error { return h.MoveRoutes(0, 1000) },
+		"AddRules":     func(h handles) error { return h.pod.AddRules(rule, netif.Rule{Priority: 11, To: parse("::/0")[0]}) },
+		"DeleteRules":  func(h handles) error { return h.pod.DeleteRules(rule) },
+		"MoveTo":       func(h handles) error { return second(h.MoveTo(h.other, "moved0")) },
 		"CreateVeth": func(h handles) error {
 			_, _, err := h.pod.CreateVeth(netif.Veth{Name: "new0", Peer: "new1"}, h.other)
 			return err

@@ -72,8 +72,7 @@ type Config struct {
 	NetNS string
 
 	// Masqueraded means that pod traffic to other nodes is SNATed to a node IP, as with
-	// package overlay/filter, so that a strict reverse path filter doesn't drop it; see
-	// [Backend.StrictFilters].
+	// package overlay/filter, so that a strict reverse path filter doesn't drop it.
 	Masqueraded bool
 
 	// SkipForwarding prevents the backend from setting the sysctls for forwarding; the

@@ -157,3 +157,6 @@ func TestEventsConcernTargets(t *testing.T) {
 		})
 	}
 }
+
+// StrictFilters returns the links whose rp_filter drops packets of pods.
+func (b *Backend) StrictFilters() []string { return b.strictFilters() }
