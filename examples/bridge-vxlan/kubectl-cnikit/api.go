@@ -150,11 +150,6 @@ func (o output) failure() error {
 // worked reports whether the command has done its job, with or without findings.
 func (o output) worked() bool { return o.code == exitOK || o.code == exitFault }
 
-// lacksFlag reports whether the program has refused a flag, in the words of Go's package flag.
-func (o output) lacksFlag(name string) bool {
-	return bytes.Contains(o.stderr, []byte("flag provided but not defined: "+name))
-}
-
 func (o output) decode(into any) error {
 	if !o.worked() || len(o.stdout) == 0 {
 		return o.failure()

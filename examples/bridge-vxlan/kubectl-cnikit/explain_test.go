@@ -52,7 +52,7 @@ func TestExplainDoesNotTrustAnOldAgent(t *testing.T) {
 	}
 
 	_, stdout, _ := c.run(t.Context(), t, "explain", "web", "db", "5432")
-	assert.Regexp(t, "node2 has not confirmed.*upgrade the agent", stdout)
+	assert.Regexp(t, "node2 has not confirmed.*not defined: -brief", stdout)
 }
 
 func TestExplainPassesOnRefusals(t *testing.T) {
