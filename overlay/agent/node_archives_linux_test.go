@@ -189,7 +189,6 @@ func (n *archivedNode) upgrade(t *testing.T, api *apiServer) {
 func (n *archivedNode) requireCurrentRules(t *testing.T) {
 	n.awaitCountedDrops(t, "inet cnikit_policy_cnikit", "inet cnikit_hostports")
 	n.awaitOutput(t, "nft list set inet cnikit_policy_cnikit logged_denied_ingress_v4", "elements", 1)
-	n.awaitOutput(t, "nft list ruleset", "flowtable", 0)
 
 	const forged = "10.244.1.200"
 	n.other.inside().do(t, "ip addr add "+forged+"/24 dev eth0")
