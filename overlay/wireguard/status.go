@@ -94,8 +94,8 @@ func endpointOf(a *net.UDPAddr) netip.AddrPort {
 	return netip.AddrPortFrom(a.AddrPort().Addr().Unmap(), uint16(a.Port))
 }
 
-// contradicted implements [overlay.Description].Contradicted. A node is contradicted if the device has another key for one of
-// its Pod CIDRs, or other addresses or another endpoint for its key.
+// contradicted implements [overlay.Description].Contradicted. A node is contradicted if the device has another key
+// for one of its Pod CIDRs, or other addresses or another endpoint for its key.
 func (b *Backend) contradicted(ctx context.Context, t overlay.Topology) (names []string, _ error) {
 	addresses, err := b.kernel.stores().addresses.Observe(ctx)
 	has, settingsErr := b.kernel.settings()

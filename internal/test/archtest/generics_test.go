@@ -13,7 +13,8 @@ import (
 // The package imports the agent, its features and both backends. Its only table of its own holds booleans.
 func TestImportersDoNotCompileOurTables(t *testing.T) {
 	testenv.Long(t)
-	list := exec.Command("go", "list", "-export", "-f", "{{.Export}}", modulePath+"/examples/bridge-vxlan/internal/nodeagent")
+	const agent = modulePath + "/examples/bridge-vxlan/internal/nodeagent"
+	list := exec.Command("go", "list", "-export", "-f", "{{.Export}}", agent)
 	list.Env = append(list.Environ(), "CGO_ENABLED=0")
 	path, err := list.Output()
 	require.NoError(t, err)
