@@ -515,7 +515,10 @@ func TestAResolvConfGivesItsSettingsOrAnError(t *testing.T) {
 		"UTF-8 with a mark":  {content: "\ufeff" + text},
 		"UTF-16LE":           {content: encode(unicode.LittleEndian, unicode.UseBOM)},
 		"UTF-16BE":           {content: encode(unicode.BigEndian, unicode.UseBOM)},
-		"UTF-16 and no mark": {encode(unicode.LittleEndian, unicode.IgnoreBOM), "save it as UTF-8"},
+		"UTF-16 and no mark": {encode(unicode.LittleEndian, unicode.IgnoreBOM), "save the file as UTF-8"},
+		"UTF-16, then ASCII": {encode(unicode.LittleEndian, unicode.UseBOM) + "options ndots:2\n", "is not a keyword"},
+		"two files in one":   {text + "\ufeffoptions ndots:2\n", `"\ufeffoptions" is not a keyword`},
+		"CR line ends":       {content: strings.ReplaceAll(text, "\n", "")},
 		"Latin-1":            {strings.ReplaceAll(text, "ü", "\xfc"), "line 1, column 4: the text is not UTF-8"},
 	} {
 		t.Run(name, func(t *testing.T) {

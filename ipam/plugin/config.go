@@ -291,16 +291,20 @@ func readResolvConf(path string) (dns cni.DNS, _ error) {
 		return dns, err
 	}
 
-	for line := range strings.Lines(string(text)) {
-		// Unknown keywords are ignored, so such a file would otherwise pass for one without settings.
-		if strings.ContainsRune(line, 0) {
-			return dns, errors.New("the text has a NUL byte; save it as UTF-8")
+	for line := range strings.Lines(strings.ReplaceAll(string(text), "\r", "\n")) {
+		words := strings.Fields(line)
+		if len(words) == 0 || strings.ContainsAny(words[0][:1], "#;") {
+			continue
 		}
 
-		words := strings.Fields(line)
+		// Unknown keywords are ignored, so a garbled one would silently lose its setting.
+		if strings.ContainsFunc(words[0], func(r rune) bool { return r < ' ' || r > '~' }) {
+			return dns, fmt.Errorf("%+q is not a keyword; save the file as UTF-8", document.Short(words[0]))
+		}
 		if len(words) < 2 {
 			continue
 		}
+
 		switch values := words[1:]; words[0] {
 		case "nameserver":
 			dns.Nameservers = append(dns.Nameservers, values[0])
