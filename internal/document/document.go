@@ -84,6 +84,8 @@ func hint(text []byte, at int) string {
 		if bytes.HasSuffix(bytes.TrimSpace(text[:at]), []byte(",")) {
 			return "; remove the comma before it"
 		}
+	case 0:
+		return "; save it as UTF-8"
 	case '/', '#':
 		return "; JSON has no comments"
 	case '\'':

@@ -20,11 +20,12 @@ func TestParse(t *testing.T) {
 		require.Equal(t, want, string(value))
 	}
 	for text, want := range map[string]string{
-		"":                       "the text is empty",
-		"\ufeff\n":               "the text is empty",
-		"\xff\xfe{\x00}\x00":     "line 1, column 1: the text is not UTF-8; save it as UTF-8",
-		"\xfe\xff\x00{\x00}":     "line 1, column 1: the text is not UTF-8; save it as UTF-8",
-		"{\x00}\x00":             "line 1, column 2: invalid character '\\x00' looking for beginning of object key string",
+		"":                   "the text is empty",
+		"\ufeff\n":           "the text is empty",
+		"\xff\xfe{\x00}\x00": "line 1, column 1: the text is not UTF-8; save it as UTF-8",
+		"\xfe\xff\x00{\x00}": "line 1, column 1: the text is not UTF-8; save it as UTF-8",
+		"{\x00}\x00": "line 1, column 2: invalid character '\\x00' looking for beginning of object key string; " +
+			"save it as UTF-8",
 		"{\n\"gr\xf6\xdfe\": 1}": "line 2, column 4: the text is not UTF-8; save it as UTF-8",
 		"{\n  \"größe\": 1,\r\n}": "line 3, column 1: invalid character '}' looking for beginning of object key string; " +
 			"remove the comma before it",
