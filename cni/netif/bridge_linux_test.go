@@ -131,7 +131,7 @@ func TestBridgeMAC(t *testing.T) {
 
 // TestBridgeNeighbors covers a property of the kernel: an interface loses its
 // neighbors when its MAC address is set, even to the same value.
-func TestBridgeNeighbours(t *testing.T) {
+func TestBridgeNeighbors(t *testing.T) {
 	for name, alias := range map[string]string{"created": "mark", "adopted": ""} {
 		t.Run(name, func(t *testing.T) {
 			node := newSpace(t)
