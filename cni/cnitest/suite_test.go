@@ -226,6 +226,7 @@ func TestDependencies(t *testing.T) {
 	require.Equal(t, []string{
 		"github.com/cnikit/cnikit",
 		"github.com/containernetworking/cni",
+		"github.com/moby/sys/mountinfo",
 		"github.com/vishvananda/netlink",
 		"github.com/vishvananda/netns",
 		"golang.org/x/sys",

@@ -19,7 +19,7 @@ func TestConformance(t *testing.T) {
 		testenv.Long(t)
 		target, err := cnitest.KnownTarget(plugin.Type, "")
 		require.NoError(t, err)
-		target.Path = plugintest.Path(t, plugin.Type+"=ipam")
+		target.Path = plugintest.Path(t, plugin.Type)
 		cnitest.Run(t, target, cnitest.Options{Strict: true, Parallel: true})
 	})
 	t.Run("handler", func(t *testing.T) {

@@ -9,9 +9,11 @@ import (
 	"github.com/stretchr/testify/require"
 
 	"github.com/cnikit/cnikit/internal/test/rig"
+	"github.com/cnikit/cnikit/internal/test/testenv"
 )
 
 func TestTheWaitForLatePodsEndsWithItsContext(t *testing.T) {
+	testenv.NetAdmin(t)
 	n := rig.NewNamespace(t)
 	synctest.Test(t, func(t *testing.T) {
 		const after = LateADD/2 + pollInterval/2
