@@ -2,9 +2,11 @@ package agent_test
 
 import (
 	"testing"
+	"time"
 
 	"github.com/stretchr/testify/require"
 
+	"github.com/cnikit/cnikit/cni/cnitest"
 	"github.com/cnikit/cnikit/internal/codes"
 	"github.com/cnikit/cnikit/internal/test/fakeapi"
 )
@@ -80,6 +82,12 @@ func TestAnUpgradeDuringAnOutageKeepsTheFormerGate(t *testing.T) {
 
 	r.api.endpoint.Up()
 	r.awaitPage(t, strictProbe, "200 OK")
+
+	// The probe passes once the policies have arrived, a moment before the kernel has their rules.
+	require.Eventually(t, func() bool {
+		_, err := system.ns.Ping(t.Context(), cnitest.Ping{To: web.ips[0], Timeout: step})
+		return err != nil
+	}, patience, time.Millisecond)
 	system.requireCutOff(t, web.ips[0], "by the cluster policy")
 	require.FileExists(t, marker)
 }
