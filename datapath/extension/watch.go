@@ -47,6 +47,12 @@ func (a *attachment) path() string { return a.host.path(attachmentsDir, naming.F
 
 func (a *attachment) lost() error { return errors.Join(a.unpinned, a.detached) }
 
+// isAt reports whether path still leads to dir. It is false if dir is nil.
+func isAt(dir fs.FileInfo, path string) bool {
+	now, _ := os.Stat(path)
+	return os.SameFile(dir, now)
+}
+
 // check repairs the pins and the points if it is time.
 func (a *attachment) check(ctx context.Context) {
 	if a.kernel == nil || time.Since(a.checked) < watchIntervals*a.host.opts.Interval {
@@ -65,7 +71,9 @@ func (a *attachment) check(ctx context.Context) {
 // holdPins refreshes the held pins. Call it after each change to the directory.
 func (a *attachment) holdPins() {
 	pins, err := holdPins(a.path(), math.MaxInt)
-	if err == nil && !a.pinsComplete(pins) {
+
+	// An unmount may have uncovered a directory that is complete, but has older generations.
+	if err == nil && (!isAt(a.dir, a.path()) || !a.pinsComplete(pins)) {
 		pins.close()
 		pins, err = nil, fs.ErrNotExist
 	}
@@ -121,18 +129,15 @@ func (a *attachment) restorePins(ctx context.Context) error {
 // restoreDir recreates missing pins from the held descriptors. If the directory itself was removed, covered or damaged
 // during a change, restoreDir rebuilds it, reopens the attachment and repairs the hook points.
 func (a *attachment) restoreDir(ctx context.Context) (restored bool, err error) {
-	if dir, _ := os.Stat(a.path()); os.SameFile(dir, a.dir) && !a.damaged {
+	if isAt(a.dir, a.path()) && !a.damaged {
 		if a.pins == nil { // they could not be read
 			a.holdPins()
 		}
 		return a.pins.restore()
 	}
 
-	// A directory from before a second bpffs was mounted has older generations.
-	if err := errors.Join(os.RemoveAll(a.path()), makeDir(a.host.path(attachmentsDir), 0o700)); err != nil {
-		return false, err
-	}
-	if _, err := a.pins.restore(); err != nil {
+	parent, err := a.rebuildDir()
+	if err != nil {
 		return false, err
 	}
 
@@ -143,19 +148,47 @@ func (a *attachment) restoreDir(ctx context.Context) (restored bool, err error) 
 		return false, err
 	}
 
-	if a.pins.count("*-*") > a.pins.count("*-active") { // Open has removed the other generations
-		a.holdPins()
-	} else if again, err := a.pins.restore(); again || err != nil {
+	if !isAt(parent, a.host.path(attachmentsDir)) {
 		a.damaged = true
+	} else if a.pins.count("*-*") > a.pins.count("*-active") { // Open has removed the other generations
+		a.holdPins()
 	} else {
-		a.damaged = false
+		again, err := a.pins.restore()
+		a.damaged = again || err != nil
 	}
 	if a.damaged {
-		return false, errors.New("the pins were removed again while they were being restored")
+		return false, errPinsGoneAgain
 	}
 
 	a.repairPoints() // must precede a reload, which fails if it finds a program that is not from these pins
 	return true, nil
+}
+
+var errPinsGoneAgain = errors.New("the pins were removed or hidden again while they were being restored")
+
+// rebuildDir replaces the directory with the held pins, and returns its parent. It fails if a mount or unmount has
+// spread the pins over two file systems, because opening a part of them could detach the programs.
+func (a *attachment) rebuildDir() (parent fs.FileInfo, err error) {
+	parentPath := a.host.path(attachmentsDir)
+	if err := makeDir(parentPath, 0o700); err != nil {
+		return nil, err
+	}
+	if parent, err = os.Stat(parentPath); err != nil {
+		return nil, err
+	}
+
+	// A directory from before a second bpffs was mounted has older generations.
+	if err := os.RemoveAll(a.path()); err != nil {
+		return nil, err
+	}
+	if _, err := a.pins.restore(); err != nil {
+		return nil, err
+	}
+
+	if !isAt(parent, parentPath) {
+		return nil, errPinsGoneAgain
+	}
+	return parent, nil
 }
 
 // watchPoints records the hook points of an activation. nil means that they are unchanged.

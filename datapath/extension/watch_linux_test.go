@@ -3,6 +3,7 @@ package extension_test
 import (
 	"context"
 	"errors"
+	"fmt"
 	"os"
 	"path/filepath"
 	"sync"
@@ -63,6 +64,91 @@ func TestBothPinsAreRestored(t *testing.T) {
 	require.ErrorContains(t, r.Status().Err, "not in a bpf file system")
 	require.NoError(t, unix.Unmount(bpffs, unix.MNT_DETACH))
 	r.eventually(func() bool { return r.status("a").Lost == nil && r.Status().Err == nil })
+}
+
+// Unmounting a second bpffs uncovers a directory that looks complete, but has an older generation.
+func TestOlderPinsAreUncoveredDuringALoad(t *testing.T) {
+	testenv.Since(t, 6, 6, "TCX")
+	t.Parallel()
+	for name, loadErr := range map[string]error{"succeeds": nil, "fails": errors.New("the load fails")} {
+		t.Run(name, func(t *testing.T) {
+			r, ns := newRig(t, extension.Options{Interval: 20 * time.Millisecond}), newNamespace(t)
+			r.add("guard", extension.Always, &script{Deny: true})
+			a, bpffs := guarded(ns.Path()), filepath.Dir(r.options.Root)
+			a.Spec.Maps = withShared("").Spec.Maps
+			var uncover atomic.Bool
+			a.Load.Loader = func(spec *ebpf.CollectionSpec, o ebpf.CollectionOptions) (*ebpf.Collection, error) {
+				if uncover.Swap(false) {
+					if err := errors.Join(unix.Unmount(bpffs, unix.MNT_DETACH), loadErr); err != nil {
+						return nil, err
+					}
+				}
+				return ebpf.NewCollectionWithOptions(spec, o)
+			}
+			require.NoError(t, r.Attach(t.Context(), a))
+			traffic := startTraffic(t, ns)
+
+			// The generation in the second bpffs gets a map of its own, so the older one lacks its entry.
+			require.NoError(t, unix.Mount("bpf", bpffs, "bpf", 0, ""))
+			fresh := a
+			fresh.Load.Fresh = []string{"shared"}
+			require.NoError(t, r.Attach(t.Context(), fresh))
+			before := r.collection("a")
+			defer before.Close()
+			require.NoError(t, before.Maps["shared"].Put(uint32(0), uint32(7)))
+
+			uncover.Store(true)
+			_ = r.Attach(t.Context(), a) // its new directory is gone, so even a good load may fail
+			require.False(t, uncover.Load())
+
+			require.NoError(t, r.Attach(t.Context(), a))
+			after := r.collection("a")
+			defer after.Close()
+			require.Equal(t, []byte{7, 0, 0, 0}, must(after.Maps["shared"].LookupBytes(uint32(0)))(t))
+			require.Equal(t, "guard/pre", r.hooks("a"))
+			require.NotZero(t, traffic.sent.Load())
+			require.Zero(t, traffic.received.Load())
+		})
+	}
+}
+
+// While the host clears an uncovered directory for its pins, another unmount uncovers one with an older generation.
+func TestOlderPinsAreUncoveredDuringARepair(t *testing.T) {
+	testenv.Since(t, 6, 6, "TCX")
+	t.Parallel()
+	r, ns := newRig(t, extension.Options{Interval: 20 * time.Millisecond}), newNamespace(t)
+	r.add("guard", extension.Always, &script{Deny: true})
+	a, bpffs := guarded(ns.Path()), filepath.Dir(r.options.Root)
+	require.NoError(t, r.Attach(t.Context(), a))
+	traffic := startTraffic(t, ns)
+
+	require.NoError(t, unix.Mount("bpf", bpffs, "bpf", 0, ""))
+	require.NoError(t, r.Attach(t.Context(), a))
+	must(r.Inspect(t.Context(), "a"))(t) // it waits for the end of the last change
+
+	// Removing these takes long enough for the test to interrupt it.
+	const ballastSize = 5000
+	ballast := r.options.Root + "/attachments/a/ballast"
+	for i := range ballastSize {
+		require.NoError(t, os.MkdirAll(filepath.Join(ballast, fmt.Sprint(i)), 0o700))
+	}
+
+	require.NoError(t, unix.Mount("bpf", bpffs, "bpf", 0, ""))
+	require.NoError(t, r.Attach(t.Context(), a))
+	must(r.Inspect(t.Context(), "a"))(t)
+
+	require.NoError(t, unix.Unmount(bpffs, unix.MNT_DETACH))
+	require.Eventually(t, func() bool {
+		var dir unix.Stat_t
+		return unix.Stat(ballast, &dir) != nil || dir.Nlink < ballastSize
+	}, time.Minute, time.Millisecond)
+	require.NoError(t, unix.Unmount(bpffs, unix.MNT_DETACH))
+
+	must(r.Inspect(t.Context(), "a"))(t)
+	require.NoError(t, r.Attach(t.Context(), a))
+	require.Equal(t, "guard/pre", r.hooks("a"))
+	require.NotZero(t, traffic.sent.Load())
+	require.Zero(t, traffic.received.Load())
 }
 
 // The pins go while the host loads the next generation, and again while it calls the extension.
