@@ -59,6 +59,10 @@ func TestAnAppendedPluginStays(t *testing.T) {
 	assert.Regexp(t, "mesh.*"+codes.ForeignPlugin, h.runCommand(t, exitOK, "status"))
 	assert.Equal(t, theirs, readText(t, h.conflist()), "an installer answers each write with one of its own")
 
+	marked := "\ufeff" + theirs // as some editors save it
+	require.NoError(t, install.WriteFile(h.conflist(), install.File{Content: []byte(marked), Mode: 0o600}))
+	h.awaitChained(t, portmapType, "mesh")
+
 	h.editPlugins(t, func(plugins []any) []any { return slices.Delete(plugins, 1, 2) })
 	h.awaitChained(t, portmapType, "mesh")
 

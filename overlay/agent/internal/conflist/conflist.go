@@ -189,7 +189,7 @@ func (s Settings) sample() (File, error) {
 		content, err := s.Render(podCIDRs, 0)
 		if err == nil {
 			list, err := chain.Parse(content)
-			return File{list, content}, err
+			return File{List: list, Text: content}, err
 		}
 		faults = append(faults, err)
 	}

@@ -16,31 +16,38 @@ import (
 
 	"github.com/cnikit/cnikit/cni/chain"
 	"github.com/cnikit/cnikit/internal/ordered"
+	"github.com/cnikit/cnikit/internal/textfile"
 	"github.com/cnikit/cnikit/overlay/agent/internal/host"
 )
 
 // A File is a conflist with its text.
 type File struct {
 	*chain.List
-	Text []byte
+	Text []byte // in UTF-8, without a byte order mark
+
+	hasMark bool // the file has such a mark, so runtimes cannot read it
 }
 
-// Read returns the conflist in a file.
+// Read returns the conflist in a file, even if an editor has saved it with a byte order mark.
 func Read(path string) (File, error) {
 	if info, err := os.Stat(path); err == nil && !info.Mode().IsRegular() { // a pipe would block
 		return File{}, fmt.Errorf("%s: is not a conflist, but a file of mode %v", path, info.Mode())
 	}
 
-	text, err := os.ReadFile(path)
+	data, err := os.ReadFile(path)
 	if err != nil {
 		return File{}, err
+	}
+	text, err := textfile.Decode(data)
+	if err != nil {
+		return File{}, fmt.Errorf("%s: is not a conflist: %w", path, err)
 	}
 
 	list, err := chain.Parse(text)
 	if err != nil {
 		return File{}, fmt.Errorf("%s: is not a conflist: %w", path, err)
 	}
-	return File{list, text}, nil
+	return File{List: list, Text: text, hasMark: !bytes.Equal(text, data)}, nil
 }
 
 // Subnets returns the subnets from which the IPAM plugins of a conflist take addresses.

@@ -214,7 +214,7 @@ func (k *Keeper) Set(content []byte, podCIDRs []netip.Prefix) {
 // of them fails. A full disk during an update must not cost a node its pods.
 func (s Settings) Attaches(podCIDRs []netip.Prefix) bool {
 	c, err := Read(s.Path())
-	if err != nil || c.Name != s.Network || host.DeviceGone(s.Device) != "" {
+	if err != nil || c.hasMark || c.Name != s.Network || host.DeviceGone(s.Device) != "" {
 		return false
 	}
 	if s.RefusesBridge && KeysOf(c.Text)[0].Bridge != "" {

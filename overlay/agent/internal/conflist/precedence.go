@@ -32,7 +32,7 @@ func (s Settings) Precedence() reconcile.Findings {
 
 	earlier, _ := Read(path) // an invalid file delegates to nothing
 	copied, delegates := s.findDelegation(earlier.Text)
-	if !delegates {
+	if !delegates || earlier.hasMark {
 		fix := "remove it, or set -conflist to a name that sorts before it"
 		if strings.HasPrefix(KeysOf(earlier.Text)[0].Type, "multus") {
 			fix = "make " + s.Name + " the cluster network of Multus, and restart its pod on this node"

@@ -20,6 +20,7 @@ import (
 	"github.com/cnikit/cnikit/internal/codes"
 	"github.com/cnikit/cnikit/internal/confdir"
 	"github.com/cnikit/cnikit/internal/ordered"
+	"github.com/cnikit/cnikit/internal/textfile"
 	"github.com/cnikit/cnikit/reconcile"
 )
 
@@ -108,6 +109,9 @@ func (s Settings) isOurs(present []byte) bool {
 // merge returns the wanted conflist with the plugins that other programs have appended to the present one. It keeps
 // the present text if the values are right, because installers reformat the file.
 func (s Settings) merge(wanted, present install.File) install.File {
+	if text, err := textfile.Decode(present.Content); err == nil { // an editor may have added a byte order mark
+		present.Content = text
+	}
 	if bytes.Equal(wanted.Content, present.Content) || !s.isOurs(present.Content) {
 		return wanted
 	}
