@@ -9,6 +9,7 @@ import (
 	"testing"
 	"time"
 
+	"github.com/stretchr/testify/assert"
 	"github.com/stretchr/testify/require"
 
 	"github.com/cnikit/cnikit/cni/cnitest"
@@ -40,4 +41,35 @@ func TestNodesOfTheFileReachEachOther(t *testing.T) {
 		_, err := nodes[0].Namespace.Ping(t.Context(), cnitest.Ping{To: netip.MustParseAddr("10.1.2.0")})
 		return err == nil
 	}, time.Minute, 100*time.Millisecond)
+}
+
+func TestMistakesInTheFileAreNamed(t *testing.T) {
+	cnitest.Need(t, "vxlan")
+	const local = "node1 192.0.2.1 10.1.1.0/24\n"
+	program := cnitest.Build(t, ".")
+
+	for mistake, text := range map[string]string{
+		`"node2 192.0.2.2\n"`: local + "node2 192.0.2.2\n",
+		`"192.0.2.x"`:         local + "\nnode2 192.0.2.x 10.1.2.0/24\n",
+		`"\ufeffnode1"`:       "\ufeff" + local,
+	} {
+		file := filepath.Join(t.TempDir(), "nodes")
+		require.NoError(t, os.WriteFile(file, []byte(text), 0o600))
+		stderr, err := os.Create(file + ".log")
+		require.NoError(t, err)
+
+		ctx, stop := context.WithCancel(t.Context())
+		agent := overlaytest.Nodes(t, 1, program)[0].Namespace.Command(ctx, program, "node1", file)
+		agent.Stderr = stderr
+		require.NoError(t, agent.Start())
+
+		assert.EventuallyWithT(t, func(c *assert.CollectT) {
+			printed, _ := os.ReadFile(stderr.Name())
+			assert.Contains(c, string(printed), mistake)
+		}, time.Minute, 20*time.Millisecond)
+
+		stop()
+		_ = agent.Wait() // it was killed, or has refused the file
+		require.NoError(t, stderr.Close())
+	}
 }
