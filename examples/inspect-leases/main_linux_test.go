@@ -102,13 +102,20 @@ func (n *node) list(t *testing.T, content string) string {
 	return n.path("list.json")
 }
 
+// inspect runs the program as if the machine had booted a day ago, so that an hour-old lease is from this boot.
 func (n *node) inspect(t *testing.T, args ...string) (string, error) {
 	if !slices.Contains(args, "-cache") {
 		args = append(args, "-cache", n.path("cache"))
 	}
 	args = append([]string{"-conf", n.path("pods.conflist")}, args...)
-	cmd := exec.CommandContext(t.Context(), n.program, args...)
+
+	require.NoError(t, os.WriteFile(n.path("uptime"), []byte("86400.00 172000.00\n"), 0o600))
+	const script = `mount --bind "$0" /proc/uptime && exec "$@"`
+	cmd := exec.CommandContext(t.Context(), cnitest.Tool(t, "unshare"), "-m", "--propagation", "private",
+		"sh", "-c", script, n.path("uptime"), n.program)
+	cmd.Args = append(cmd.Args, args...)
 	out, err := cmd.CombinedOutput()
+
 	text := common.Replace(strings.ReplaceAll(string(out), n.dir, "DIR"))
 	for id, name := range n.names {
 		text = strings.ReplaceAll(text, id, name)
