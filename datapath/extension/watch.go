@@ -167,7 +167,7 @@ func (a *attachment) restoreDir(ctx context.Context) (restored bool, err error) 
 var errPinsGoneAgain = errors.New("the pins were removed or hidden again while they were being restored")
 
 // rebuildDir replaces the directory with the held pins, and returns its parent. It fails if a mount or unmount has
-// spread the pins over two file systems, because opening a part of them could detach the programs.
+// spread the pins over two file systems, because opening that mixture could activate an older generation.
 func (a *attachment) rebuildDir() (parent fs.FileInfo, err error) {
 	parentPath := a.host.path(attachmentsDir)
 	if err := makeDir(parentPath, 0o700); err != nil {

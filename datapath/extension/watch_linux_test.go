@@ -6,6 +6,7 @@ import (
 	"fmt"
 	"os"
 	"path/filepath"
+	"strings"
 	"sync"
 	"sync/atomic"
 	"testing"
@@ -117,14 +118,22 @@ func TestOlderPinsAreUncoveredDuringARepair(t *testing.T) {
 	testenv.Since(t, 6, 6, "TCX")
 	t.Parallel()
 	r, ns := newRig(t, extension.Options{Interval: 20 * time.Millisecond}), newNamespace(t)
-	r.add("guard", extension.Always, &script{Deny: true})
 	a, bpffs := guarded(ns.Path()), filepath.Dir(r.options.Root)
-	require.NoError(t, r.Attach(t.Context(), a))
-	traffic := startTraffic(t, ns)
+	require.NoError(t, r.Attach(t.Context(), a)) // the oldest generation lets packets through
+	must(r.Inspect(t.Context(), "a"))(t)         // it waits for the end of the last change
 
+	// Cover it as if in the middle of its activation, which opening the directory would finish.
+	active := must(filepath.Glob(r.options.Root + "/attachments/a/*-active"))(t)[0]
+	dir := must(os.Open(filepath.Dir(active)))(t)
+	defer dir.Close()
 	require.NoError(t, unix.Mount("bpf", bpffs, "bpf", 0, ""))
+	fd, name := int(dir.Fd()), filepath.Base(active)
+	require.NoError(t, unix.Renameat(fd, name, fd, strings.Replace(name, "active", "activating", 1)))
+
+	r.add("guard", extension.Always, &script{Deny: true})
 	require.NoError(t, r.Attach(t.Context(), a))
-	must(r.Inspect(t.Context(), "a"))(t) // it waits for the end of the last change
+	must(r.Inspect(t.Context(), "a"))(t)
+	traffic := startTraffic(t, ns)
 
 	// Removing these takes long enough for the test to interrupt it.
 	const ballastSize = 5000
