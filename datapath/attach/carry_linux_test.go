@@ -103,6 +103,40 @@ func TestChangedLayoutIsRefusedUnlessMigrated(t *testing.T) {
 	assert.Equal(t, [2]uint32{7000, 7}, lookup[[2]uint32](t, g.Collection.Maps["state"], 1))
 }
 
+func TestMapGainsOrLosesItsOwner(t *testing.T) {
+	t.Parallel()
+	const ofBuiltPlan = "dp_from_pod__acme__deny__state"
+	for _, c := range []struct{ old, next, kept []string }{
+		{old: []string{"state"}, next: []string{"acme/state"}, kept: []string{"acme/state"}},
+		{old: []string{"acme/state"}, next: []string{"state"}, kept: []string{"state"}},
+		{old: []string{ofBuiltPlan}, next: []string{"acme/state", "other/state"}, kept: []string{"acme/state"}},
+		{old: []string{"state"}, next: []string{"state", "acme/state"}, kept: []string{"state"}},
+		{old: []string{"acme/state"}, next: []string{"other/state", "acme/other"}},
+		{old: []string{"state"}, next: []string{"acme/state", "other/state"}},
+		{old: []string{"acme/state", "other/state"}, next: []string{"state"}},
+	} {
+		a := temporary(t)
+		apply := func(keys []string) map[string]*ebpf.Map {
+			spec := &ebpf.CollectionSpec{Maps: map[string]*ebpf.MapSpec{}}
+			for _, key := range keys {
+				spec.Maps[key] = hash(4, structOf("stats", "packets", "bytes"))
+			}
+			return must(a.Apply(bare(t, spec), nil))(t).Collection.Maps
+		}
+		for _, m := range apply(c.old) {
+			require.NoError(t, m.Put(uint32(1), uint64(7)))
+		}
+
+		var kept []string
+		for key, m := range apply(c.next) {
+			if m.Lookup(uint32(1), new(uint64)) == nil {
+				kept = append(kept, key)
+			}
+		}
+		assert.Equal(t, c.kept, kept, "from %v to %v", c.old, c.next)
+	}
+}
+
 func TestResizedMapIsCopied(t *testing.T) {
 	t.Parallel()
 	cpus := must(ebpf.PossibleCPU())(t)

@@ -77,7 +77,8 @@
 //
 // A map is identified by its owner, its object (the hook's Collection) and its name there, so hooks can come, go and
 // move. A new object inherits from the old one that had one of its hooks, or else a hook with the same owner and name,
-// or else from the only object that its owner has lost. In a new generation:
+// or else from the only object that its owner has lost. In the instrumented collection, a map also keeps its identity
+// if its key changes between "name" and "owner/name". In a new generation:
 //
 //   - A map with the same definition is kept.
 //   - A map with a different MaxEntries is copied. It is refused if the entries don't fit, and for queues, ring

@@ -40,6 +40,25 @@ func CutMap(prefix, built string) (name string, found bool) {
 	return strings.CutPrefix(built, prefix)
 }
 
+// SameMap reports whether two keys of an instrumented collection can name one map: their names are equal, and so are
+// their owners, if both have one. A key has an owner if it is "owner/name", or begins with a [Prefix].
+func SameMap(a, b string) bool {
+	ownerA, nameA := cutOwner(a)
+	ownerB, nameB := cutOwner(b)
+	return nameA == nameB && (ownerA == ownerB || ownerA == "" || ownerB == "")
+}
+
+// cutOwner returns the owner in the form of [Unambiguous], or "".
+func cutOwner(key string) (owner, name string) {
+	if owner, name, found := strings.Cut(key, "/"); found {
+		return Unambiguous(owner), name
+	}
+	if parts := strings.SplitN(key, "__", 4); len(parts) == 4 && strings.HasPrefix(key, Reserved) {
+		return parts[1], parts[3]
+	}
+	return "", key
+}
+
 // Masks returns the keys of the two maps with an entrypoint's masks, and the digest in them. The hooks are sorted, and
 // have the form "owner/name".
 func Masks(entrypoint string, hooks []string) (low, high, digest string) {
