@@ -37,6 +37,7 @@ func (e *entrypoint) instrument() (*ebpf.ProgramSpec, error) {
 		}
 	}
 
+	m.code[0].Metadata.Set(instrumented{}, true)
 	program := *e.program
 	program.Instructions = m.code
 	return &program, m.err

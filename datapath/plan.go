@@ -356,6 +356,20 @@ func onlyHook(program *ebpf.ProgramSpec) bool {
 // and cannot be loaded alone are omitted: Extensions without a target, and functions that take a verdict.
 func (p *Plan) Build() *ebpf.CollectionSpec { return clone(p.linked) }
 
+// instrumented is the key of the metadata that marks the first instruction of a dispatcher.
+type instrumented struct{}
+
+// Instrumented reports whether a collection has a program that [Plan.Build] has added hooks to. A second plan would
+// take these hooks for a part of the original, so package attach would lose their maps when the hooks change.
+func Instrumented(spec *ebpf.CollectionSpec) bool {
+	for _, p := range spec.Programs {
+		if p != nil && len(p.Instructions) > 0 && p.Instructions[0].Metadata.Get(instrumented{}) != nil {
+			return true
+		}
+	}
+	return false
+}
+
 // clone copies a collection, including its maps' initial contents, which [ebpf.CollectionSpec.Copy] would share.
 func clone(spec *ebpf.CollectionSpec) *ebpf.CollectionSpec {
 	c := spec.Copy()

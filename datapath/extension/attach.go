@@ -6,6 +6,7 @@ import (
 	"fmt"
 	"io/fs"
 	"maps"
+	"slices"
 
 	"github.com/cilium/ebpf"
 	"google.golang.org/protobuf/types/known/anypb"
@@ -21,7 +22,11 @@ type Attachment struct {
 	Context Context
 	Config  *anypb.Any // passed to extensions; may be nil
 
-	Spec *ebpf.CollectionSpec
+	Spec *ebpf.CollectionSpec // without hooks, so not the result of [datapath.Plan.Build]
+
+	// Hooks are the host's own. They are ordered together with those of the extensions, and run without them, too. Each
+	// needs a Collection, because nobody would fill a slot.
+	Hooks []datapath.Hook
 
 	// Aliases gives programs of Spec a second name, such as Cilium's. The host asks each extension with the aliases,
 	// and with the real names if it fails or wants no hooks. Status and pins use the real names.
@@ -35,6 +40,28 @@ type Attachment struct {
 	Load attach.LoadOptions // Fresh applies only to the first load
 }
 
+// check refuses an attachment that could not load, whatever the extensions answer.
+func (a *Attachment) check() error {
+	if a.Context.encode() == nil {
+		return fmt.Errorf("field Context.Kind is %q: use a constant of the type Kind", a.Context.Kind)
+	}
+	if a.Spec != nil && datapath.Instrumented(a.Spec) {
+		return errors.New("field Spec is a built plan: pass the original collection, and put its hooks into the field Hooks")
+	}
+	for _, h := range a.Hooks {
+		if h.Collection == nil || h.Composition == datapath.Slot {
+			return fmt.Errorf("the hook %q in the field Hooks is a slot: set its Collection and Program", h.ID())
+		}
+	}
+
+	lenient := a.Plan
+	lenient.Features.SmallFrames = true // the load applies this kernel's limits
+	if _, err := datapath.NewPlan(a.Spec, a.Hooks, lenient); err != nil {
+		return err
+	}
+	return aliases(a.Aliases).check(a.Spec)
+}
+
 // Attach loads a collection with the hooks of all extensions, and attaches it in place of the earlier one with
 // the same name.
 //
@@ -44,15 +71,9 @@ type Attachment struct {
 // The host does not keep an attachment that is invalid, or whose directory it cannot open.
 func (h *Host) Attach(ctx context.Context, want Attachment) error {
 	want.Points = maps.Clone(want.Points)
+	want.Hooks = slices.Clone(want.Hooks)
 	want.Plan.WithoutRefused = false
-
-	if want.Context.encode() == nil {
-		return fmt.Errorf("attach %q: Context.Kind is %q: use a constant of the type Kind", want.Name, want.Context.Kind)
-	}
-	if _, err := datapath.NewPlan(want.Spec, nil, want.Plan); err != nil {
-		return fmt.Errorf("attach %q: %w", want.Name, err)
-	}
-	if err := aliases(want.Aliases).check(want.Spec); err != nil {
+	if err := want.check(); err != nil {
 		return fmt.Errorf("attach %q: %w", want.Name, err)
 	}
 

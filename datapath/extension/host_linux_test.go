@@ -13,6 +13,7 @@ import (
 	"testing"
 	"time"
 
+	"github.com/cilium/ebpf"
 	"github.com/cilium/ebpf/asm"
 	"github.com/stretchr/testify/require"
 
@@ -132,6 +133,38 @@ func TestCycle(t *testing.T) {
 	r.unregister("b")
 	r.await("pod", "ready, a attached, lead-in attached")
 	require.Equal(t, "lead-in/pre a/pre", r.hooks("pod"))
+}
+
+func TestOwnHooksOfTheHost(t *testing.T) {
+	t.Parallel()
+	r := newRig(t, extension.Options{})
+	want := pod("pod")
+	code := &ebpf.CollectionSpec{Programs: map[string]*ebpf.ProgramSpec{
+		"proceed": {License: "GPL", Instructions: asm.Instructions{asm.Mov.Imm(asm.R0, -1), asm.Return()}},
+	}}
+	want.Hooks = []datapath.Hook{{
+		Owner: "host", Name: "own", Entrypoint: entry, Kind: datapath.Pre, Collection: code, Program: "proceed",
+		Before: []string{"a"},
+	}}
+	require.NoError(t, r.Attach(t.Context(), want))
+	require.Equal(t, "host/own", r.hooks("pod"))
+
+	r.add("a", extension.Eventually, &script{Hooks: before()})
+	r.add("z", extension.Eventually, &script{Hooks: before("host")})
+	r.await("pod", "ready, a attached, z attached")
+	require.Equal(t, "z/pre host/own a/pre", r.hooks("pod"))
+
+	r.add("cycle", extension.Eventually, &script{
+		Hooks: []extension.Hook{{Kind: datapath.Pre, Before: []string{"host"}, After: []string{"host"}}},
+	})
+	r.await("pod", "degraded, a attached, cycle omitted, z attached")
+	require.Equal(t, "z/pre host/own a/pre", r.hooks("pod"))
+
+	built := pod("built")
+	built.Spec = must(datapath.NewPlan(want.Spec, want.Hooks, datapath.Options{}))(t).Build()
+	require.ErrorContains(t, r.Attach(t.Context(), built), "Spec is a built plan")
+	want.Hooks[0].Collection = nil
+	require.ErrorContains(t, r.Attach(t.Context(), want), "is a slot")
 }
 
 // The upgrade displaces an optional extension, and then fails in the verifier.

@@ -228,11 +228,11 @@ func (l *load) uses(succeeded bool) map[string]use {
 	return uses
 }
 
-// build loads a generation with the hooks of some extensions.
+// build loads a generation with the host's own hooks and those of some extensions.
 func (l *load) build(ctx context.Context, states []*loadState) (plan *datapath.Plan, g *attach.Generation, err error) {
 	defer recoverPanic(&err)
 
-	var hooks []datapath.Hook
+	hooks := slices.Clone(l.attachment.want.Hooks)
 	for _, st := range states {
 		hooks = append(hooks, st.result().hooks()...)
 	}
@@ -414,7 +414,7 @@ func (l *load) blame(ctx context.Context, hooked []*loadState, err error) error 
 		return errAgain
 	}
 
-	// The fault is the host's if the collection doesn't load even without hooks.
+	// The fault is the host's if the collection doesn't load even without the extensions' hooks.
 	if len(hooked) == 0 || l.tryBuild(ctx) != nil {
 		return err
 	}
