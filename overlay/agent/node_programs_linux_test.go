@@ -8,6 +8,7 @@ import (
 	"slices"
 	"testing"
 
+	"github.com/cilium/ebpf"
 	"github.com/stretchr/testify/require"
 
 	"github.com/cnikit/cnikit/cni"
@@ -88,12 +89,15 @@ func TestOwnProgramsAreUpgradedWithoutAGap(t *testing.T) {
 	stop()
 	require.Zero(t, (<-leaked).Back)
 
+	const initialEntry = "/denied/0"
+	f.awaitPage(t, initialEntry+"?delete", "key does not exist")
 	late := f.addPod(t, "late")
 	f.awaitPage(t, fmt.Sprint("/denied/", f.linkIndex(t, netif.HostName("late", "eth0")), "?add"), "error=<nil>")
 	late.requireCutOff(t, f.web.ips[0], "a new pod has the same map")
 
 	require.NoError(t, os.RemoveAll(f.root+"/programs"))
 	f.awaitOutput(t, "find "+f.root+" -path */programs/*-active -maxdepth 2", "-active", 1)
+	f.awaitPage(t, initialEntry, "key does not exist")
 	f.replaceAgent(t, "-extensions=", "-release=second")
 	f.awaitPage(t, f.counter, "first=true second=true")
 
@@ -113,6 +117,7 @@ func TestOwnProgramsThatDoNotLoadStopTheRollout(t *testing.T) {
 		f.awaitFinding(t, finding{Code: codes.ExtensionsUnavailable, Text: []string{text}})
 		f.awaitPage(t, strictProbe, "503", "has not loaded its eBPF programs")
 		f.requireFiltering(t)
+		f.awaitPage(t, f.counter, map[string]string{"unsafe": "error=<nil> first=true", "incompatible": text}[release])
 		f.awaitPlugins(t)
 		require.Equal(t, cni.CodeTryAgain, cni.AsError(f.newPod(t, release).add(t)).Code)
 	}
@@ -120,6 +125,60 @@ func TestOwnProgramsThatDoNotLoadStopTheRollout(t *testing.T) {
 	f.replaceAgent(t)
 	f.awaitPage(t, f.counter, "first=true")
 	f.requireFiltering(t)
+}
+
+func TestOwnHooksKeepTheirMap(t *testing.T) {
+	long(t)
+	f := newFirewall(t)
+	pin := f.root + "/programs/maps/example:com/denied"
+	requirePinInForce := func(value any) {
+		t.Helper()
+		denied, err := ebpf.LoadPinnedMap(pin, nil)
+		require.NoError(t, err)
+		defer func() { require.NoError(t, denied.Close()) }()
+		f.requireFiltering(t)
+
+		link := uint32(f.linkIndex(t, netif.HostName("allowed", "eth0")))
+		require.NoError(t, denied.Put(link, value))
+		f.allowed.requireCutOff(t, f.web.ips[0], "the pinned map denies it")
+		require.NoError(t, denied.Delete(link))
+	}
+
+	require.FileExists(t, f.root+"/programs/maps/denied")
+	f.replaceAgent(t, "-hooks")
+	require.NoFileExists(t, f.root+"/programs/maps/denied")
+	requirePinInForce(uint64(0))
+
+	meter := &extensiontest.Extension{Hooks: []extension.Hook{
+		{Entrypoint: "from_pod", Kind: datapath.Pre, Before: []string{"example.com/deny"}},
+	}}
+	extensiontest.Start(t, f.path("x", "guard", extension.SocketName), meter.Serve)
+	f.awaitHookGeneration(t, extension.Attached, 3, "pod/denied/eth0")
+	runs := meter.Runs()
+	f.denied.requireCutOff(t, f.web.ips[0], "the agent's hook drops it")
+	require.Greater(t, meter.Runs(), runs, "the extension runs before the agent's hook")
+
+	f.replaceAgent(t, "-hooks", "-release=second")
+	requirePinInForce(uint64(0))
+	f.awaitPage(t, f.counter, "first=true second=true")
+
+	require.NoError(t, os.Remove(pin))
+	f.awaitOutput(t, "find "+f.root+"/programs/maps -name denied", pin, 1)
+
+	f.kill(t)
+	f.runAgent(t, "-hooks", "-release=unsafe") // its map is smaller than the one in force
+	f.awaitFinding(t, finding{Code: codes.ExtensionsUnavailable, Text: []string{"invalid mem access", "example.com/deny"}})
+	f.awaitPage(t, f.counter, "error=<nil> first=true second=true")
+	requirePinInForce(uint64(0))
+
+	f.kill(t)
+	f.runAgent(t, "-hooks", "-release=incompatible")
+	f.awaitPage(t, f.counter, "example.com/denied", "Options.Migrate")
+	require.NoFileExists(t, pin, "this release's plugins would misread the map")
+	f.requireFiltering(t)
+
+	f.replaceAgent(t, "-hooks", "-release=migrated")
+	requirePinInForce([2]uint64{})
 }
 
 func TestOwnProgramsFilterAtTheTunnelAndByXDP(t *testing.T) {

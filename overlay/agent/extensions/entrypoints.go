@@ -24,16 +24,25 @@ import (
 	"github.com/cnikit/cnikit/overlay/agent/internal/status"
 )
 
-// entrypoints returns the attachment for a place. Where [Options].Programs has no program, it uses one that passes
-// everything and exists only to be hooked.
-func (x *Host) entrypoints(kind extension.Kind, link netif.Link) extension.Attachment {
-	var points attach.Points
-	var aliases map[string]string
-	place := kind
-	if kind == extension.Overlay {
+// entrypoints returns the attachment for a place, with the agent's own code.
+func (x *Host) entrypoints(place extension.Kind, link netif.Link) extension.Attachment {
+	kind := place
+	if place == extension.Overlay {
 		kind = x.tunnelKind()
 	}
 
+	a := x.passAll(kind, link)
+	a.Name = string(place)
+	if x.hasProgram(place) {
+		x.addCode(&a)
+	}
+	return a
+}
+
+// passAll returns an attachment whose programs pass everything, and exist only to be hooked.
+func (x *Host) passAll(kind extension.Kind, link netif.Link) extension.Attachment {
+	var points attach.Points
+	var aliases map[string]string
 	switch kind {
 	case extension.XDP:
 		points = attach.Points{attach.XDP{Interface: link.Index}: "xdp"}
@@ -55,14 +64,10 @@ func (x *Host) entrypoints(kind extension.Kind, link netif.Link) extension.Attac
 		spec.Programs["xdp"].Flags = xdpFlags(link.MTU)
 	}
 
-	a := extension.Attachment{
-		Name: string(place), Context: extension.Context{Kind: kind, Interface: link.Name}, Spec: spec, Points: points,
+	return extension.Attachment{
+		Context: extension.Context{Kind: kind, Interface: link.Name}, Spec: spec, Points: points,
 		Aliases: aliases, Plan: datapath.Options{Counters: true},
 	}
-	if x.hasProgram(place) {
-		x.addPrograms(&a)
-	}
-	return a
 }
 
 // tunnelKind returns WireGuard for any layer 3 device, because Overlay hooks expect an Ethernet header.

@@ -1,15 +1,34 @@
-// Package extensions is the feature of package agent that lets other programs hook the packets of pods and of the node
-// with eBPF, by the protocol of package datapath/extension.
+// Package extensions is the feature of package agent that runs eBPF on the packets of pods and of the node: the agent's
+// own hooks and programs, and the hooks of other processes, by the protocol of package datapath/extension. Start with
+// [New], and see [Build a product] and [Write an extension].
 //
-// The kernel does the network's forwarding, so the agent attaches programs that pass everything and exist only to be
-// hooked. A pod gets them before its first packet. Start with [New], and see [Write an extension].
+// The kernel does the network's forwarding, so by default the agent attaches programs that pass everything and exist
+// only to be hooked. A pod gets them before its first packet.
 //
 // A place is where the agent attaches such programs: a pod's link, the tunnel, the underlay device (with TC or XDP),
 // or a cgroup.
 //
-// To run eBPF programs of your own instead, set [Options].Programs, and see [Attach a program].
+// # The agent's own code
 //
-// [Attach a program]: https://github.com/cnikit/cnikit/blob/main/docs/sdk/attach-a-program.md#in-a-node-agent
+// The agent loads [Options].Hooks and [Options].Programs once for each place, and treats them as an essential part of
+// the network. They imply -serve=notices, their places count in addition to Points, and no flag detaches them. A pod
+// does not start without them. If a release's code does not load, that of the previous release stays attached, the
+// agent warns, and /readyz/strict stops the rollout.
+//
+// The agent attaches nothing before it has listed the extensions and has an answer from each one with the policy
+// Always. After a reboot, the node's devices carry traffic without the agent's code until then.
+//
+// # Maps
+//
+// All places share each map, except for PROG_ARRAYs and global variables. A hook's map is called "owner/map", and a map
+// of Programs has no owner. [Host.Map] opens a map by that name, and other processes find it at
+// BPFDir/programs/maps/NAME, with ":" for each dot.
+//
+// The maps keep their entries across restarts and upgrades by the rules of package datapath/attach, whichever hooks
+// come and go, and also if a map moves between Programs and Hooks. A resized map is copied, and loses what the previous
+// release's code writes until it is replaced. After a reboot the code runs before anything can fill the maps.
+//
+// [Build a product]: https://github.com/cnikit/cnikit/blob/main/docs/sdk/build-a-product.md
 // [Write an extension]: https://github.com/cnikit/cnikit/blob/main/docs/sdk/write-an-extension.md
 package extensions
 
@@ -29,6 +48,7 @@ import (
 
 	"github.com/cilium/ebpf"
 
+	"github.com/cnikit/cnikit/datapath"
 	"github.com/cnikit/cnikit/datapath/attach"
 	"github.com/cnikit/cnikit/datapath/extension"
 	"github.com/cnikit/cnikit/internal/codes"
@@ -50,7 +70,7 @@ const maxMapMiB = min(1<<20, math.MaxInt>>20)
 // Options sets the defaults of the feature's flags. Each field's comment names its flag.
 type Options struct {
 	// Source is -extensions: "directory" for the sockets in Dir, or a key of Sources. If it is empty, the feature is off
-	// and removes an earlier agent's programs. If Programs is set, they stay, and only the hooks are removed.
+	// and removes an earlier agent's programs. With Hooks or Programs, it removes only the extensions' hooks.
 	Source string
 	// Sources has the constructors of further sources by name, such as package datapath/extension/kube. dir is Dir.
 	Sources map[string]func(n *agent.Node, dir string) (extension.Source, error)
@@ -62,18 +82,26 @@ type Options struct {
 	BPFDir string              // -bpf-dir: in a bpffs; default /sys/fs/bpf/cnikit-NETWORK
 	MapMiB int                 // -extension-map-mib: size limit for each linked object's maps when full; default 64
 
-	// Programs is the agent's own datapath. The key of each program is its entrypoint:
+	// Hooks are the agent's own hooks, which are ordered together with those of the extensions. The entrypoints are:
 	//
 	//   - from_pod and to_pod, at the node's end of each pod's link
 	//   - from_overlay and to_overlay at the backend's device, or from_wireguard and to_wireguard if it lacks Ethernet
 	//   - from_device, to_device and xdp, at the interface with the node's address
 	//   - connect4 and connect6, at Cgroup
 	//
-	// Any other program must be in a PROG_ARRAY. These places count in addition to Points, and no flag detaches the
-	// programs. A pod does not start without its programs, and a rollout stops at a node that cannot attach them.
-	// Programs implies -serve=notices. [Host.Map] returns the maps. Do not change the collection after the features'
-	// Configure functions have run.
+	// Each hook needs a Collection, and each collection has one owner. SharedMaps names maps of Programs. Do not change
+	// a collection after the features' Configure functions have run.
+	Hooks []datapath.Hook
+
+	// Programs replaces the programs that pass everything, so that the hooks run around them. The key of each program is
+	// its entrypoint; any other program must be in the initial contents of a PROG_ARRAY. The result of
+	// [datapath.Plan.Build] is refused, because the agent has to know the hooks to keep their maps.
 	Programs *ebpf.CollectionSpec
+
+	// Migrate has functions for maps whose type or layout has changed, by the names of [Host.Map]. Each copies the
+	// entries of the previous release's map into the new one; nil discards them. Without an entry, such a release is
+	// refused. That also goes for a rollback, so give the map a new name instead if its entries can be rebuilt.
+	Migrate map[string]func(from, to *ebpf.Map) error
 }
 
 // A Host runs the extensions of one agent. Its methods are safe for concurrent use.
@@ -89,8 +117,8 @@ type Host struct {
 	moved   chan struct{} // the devices may have changed
 	tried   chan struct{} // closed when the first host runs or has failed
 
-	shared map[string]*ebpf.Map // the maps of Options.Programs that all places use; set once
-	loaded chan struct{}        // closed when shared is set
+	own    ownCode // set by start
+	shared *sharedMaps
 
 	host       atomic.Pointer[extension.Host]        // nil while this node cannot run one
 	registered atomic.Pointer[[]extension.Extension] // the last list of the source; nil: unknown
@@ -108,7 +136,7 @@ func New(o Options) *Host {
 
 	x := &Host{
 		opts: o, points: "pod,overlay,device",
-		moved: make(chan struct{}, 1), tried: make(chan struct{}), loaded: make(chan struct{}),
+		moved: make(chan struct{}, 1), tried: make(chan struct{}), shared: newSharedMaps(),
 	}
 	if len(o.Points) > 0 {
 		x.points = text.Cell(o.Points)
@@ -149,7 +177,7 @@ func (x *Host) define(f *flag.FlagSet) {
 }
 
 // on reports whether the agent attaches any programs.
-func (x *Host) on() bool { return x.opts.Source != "" || x.opts.Programs != nil }
+func (x *Host) on() bool { return x.opts.Source != "" || x.opts.hasCode() }
 
 // configure validates the flags and fills in their defaults. If the feature is on, it also turns on the plugins'
 // notices, which tell the agent about new pods.
@@ -195,7 +223,7 @@ func (x *Host) configure(c *agent.Config) error {
 	return nil
 }
 
-// linkPlaces returns the places on network interfaces that extensions or [Options].Programs need.
+// linkPlaces returns the places on network interfaces that extensions or the agent's own code need.
 func (x *Host) linkPlaces() (kinds []extension.Kind) {
 	if x.opts.Source != "" {
 		for _, name := range text.List(x.points) {
@@ -263,11 +291,11 @@ func (x *Host) start(n *agent.Node) (_ agent.Hooks, err error) {
 	x.config = n.Config()
 	x.adviser = newAdviser(x.opts)
 
+	if err := x.prepareCode(); err != nil {
+		return agent.Hooks{}, err
+	}
 	if !x.on() {
 		return agent.Hooks{Run: func(ctx context.Context) error { return removeEntrypoints(ctx, x.config) }}, nil
-	}
-	if err := x.validatePrograms(); err != nil {
-		return agent.Hooks{}, fmt.Errorf("extensions.Options.Programs: %w", err)
 	}
 
 	var source extension.Source

@@ -109,7 +109,7 @@ func (x *Host) firstRefusal() reconcile.Findings {
 func (x *Host) followHazards(ctx context.Context, host *extension.Host) {
 	idle, bare := idleness{}, bareLinks{}
 	for {
-		x.node.Warn(programsDir, x.restorePrograms(ctx))
+		x.node.Warn(programsDir, x.restoreMaps(ctx))
 		s := host.Status()
 		found := slices.Concat(idle.findings(s, x.places(), time.Now()), x.lostEntrypoints(s),
 			x.podsWithoutHooks(ctx, s, bare), x.programAhead(s), x.ownCgroup(), x.bandwidthConflict(x.node.Conflist()))
@@ -123,9 +123,9 @@ func (x *Host) followHazards(ctx context.Context, host *extension.Host) {
 	}
 }
 
-// restorePrograms pins the shared maps again, which the next agent would otherwise lose.
-func (x *Host) restorePrograms(ctx context.Context) error {
-	if err := x.keepPrograms(ctx); err != nil {
+// restoreMaps pins the shared maps again, which plugins and the next agent would otherwise lose.
+func (x *Host) restoreMaps(ctx context.Context) error {
+	if err := x.keepMaps(ctx); err != nil {
 		return x.finding(codes.BPFPinsLost, x.opts.BPFDir, err)
 	}
 	return nil
@@ -255,7 +255,7 @@ func hooksNothing(s extension.Status, name string) bool {
 	return len(states) == 1 && states[extension.Unused]
 }
 
-// programAhead reports a foreign program that can skip [Options].Programs or the hooks of a required extension. The
+// programAhead reports a foreign program that can skip the agent's own code or the hooks of a required extension. The
 // agent does not move to the front again by itself, because the other tool may do the same.
 func (x *Host) programAhead(s extension.Status) reconcile.Findings {
 	var required []string

@@ -116,7 +116,9 @@ func (x *Host) run(ctx context.Context) error {
 func (x *Host) runHost(ctx context.Context, host *extension.Host) error {
 	err := recordRoot(ctx, x.config, x.opts.BPFDir)
 	if err == nil {
-		err = x.keepPrograms(ctx)
+		err = x.keepMaps(ctx)
+	} else {
+		x.shared.set(nil, err)
 	}
 	if err == nil {
 		err = host.Run(ctx)
@@ -126,7 +128,7 @@ func (x *Host) runHost(ctx context.Context, host *extension.Host) error {
 	}
 
 	effect := "pods start without hooks, or wait if an extension has the policy Always"
-	if x.opts.Programs != nil {
+	if x.opts.hasCode() {
 		effect = "the agent's eBPF programs are not loaded, so any programs of a previous agent stay attached"
 	}
 	err = fmt.Errorf("%s: %w", effect, err)

@@ -1,7 +1,6 @@
 package extensions
 
 import (
-	"context"
 	"errors"
 	"fmt"
 	"maps"
@@ -10,16 +9,17 @@ import (
 
 	"github.com/cilium/ebpf"
 
+	"github.com/cnikit/cnikit/cni/netif"
 	"github.com/cnikit/cnikit/datapath"
-	"github.com/cnikit/cnikit/datapath/attach"
 	"github.com/cnikit/cnikit/datapath/extension"
 	"github.com/cnikit/cnikit/overlay"
-	nodehost "github.com/cnikit/cnikit/overlay/agent/internal/host"
 )
 
-// programsDir, under -bpf-dir, holds an attachment of [Options].Programs with no hook points. Loading it verifies the
-// programs before any place changes, and its pins hand the shared maps from one agent to the next.
-const programsDir = "programs"
+// ownCode is [Options].Programs and [Options].Hooks in the form in which they are loaded.
+type ownCode struct {
+	spec  *ebpf.CollectionSpec // the programs, and all shared maps by the names of [Host.Map]
+	hooks []datapath.Hook
+}
 
 // entrypointPlaces returns the place of each entrypoint.
 func entrypointPlaces() map[string]extension.Kind {
@@ -31,11 +31,19 @@ func entrypointPlaces() map[string]extension.Kind {
 	}
 }
 
-func (x *Host) hasEntrypoint(name string) bool {
-	return x.opts.Programs != nil && x.opts.Programs.Programs[name] != nil
+func entrypointNames() string {
+	return strings.Join(slices.Sorted(maps.Keys(entrypointPlaces())), ", ")
 }
 
-// hasProgram reports whether [Options].Programs has an entrypoint for a place.
+func (o Options) hasCode() bool { return o.Programs != nil || len(o.Hooks) > 0 }
+
+// hasEntrypoint reports whether the agent has a program or a hook for an entrypoint.
+func (x *Host) hasEntrypoint(name string) bool {
+	hasProgram := x.opts.Programs != nil && x.opts.Programs.Programs[name] != nil
+	return hasProgram || slices.ContainsFunc(x.opts.Hooks, func(h datapath.Hook) bool { return h.Entrypoint == name })
+}
+
+// hasProgram reports whether the agent has a program or a hook for a place.
 func (x *Host) hasProgram(kind extension.Kind) bool {
 	for name, place := range entrypointPlaces() {
 		if place == kind && x.hasEntrypoint(name) {
@@ -56,62 +64,96 @@ func tailCalled(spec *ebpf.CollectionSpec, program string) bool {
 	return false
 }
 
-// validatePrograms refuses a program that would never run.
+// prepareCode sets x.own. It refuses code that could not load, or would never run.
+func (x *Host) prepareCode() error {
+	if err := x.validatePrograms(); err != nil {
+		return fmt.Errorf("extensions.Options.Programs: %w", err)
+	}
+	x.own.spec = copyPrograms(x.opts.Programs)
+
+	if err := x.prepareHooks(); err != nil {
+		return fmt.Errorf("extensions.Options.Hooks: %w", err)
+	}
+	if err := x.validatePlaces(); err != nil {
+		return fmt.Errorf("extensions.Options: %w", err)
+	}
+
+	names := x.own.mapNames()
+	for _, name := range slices.Sorted(maps.Keys(x.opts.Migrate)) {
+		if !slices.Contains(names, name) {
+			return fmt.Errorf("extensions.Options.Migrate: %w", unknownMap(name, names))
+		}
+	}
+	return nil
+}
+
 func (x *Host) validatePrograms() error {
 	spec := x.opts.Programs
 	if spec == nil {
 		return nil
 	}
+	if datapath.Instrumented(spec) {
+		return errors.New("the collection is a built plan, whose maps would be lost when its hooks change; " +
+			"pass the hooks in Options.Hooks, and only your original programs, if any, in Options.Programs")
+	}
 	if _, err := datapath.NewPlan(spec, nil, datapath.Options{}); err != nil {
 		return err
 	}
 
-	names := strings.Join(slices.Sorted(maps.Keys(entrypointPlaces())), ", ")
 	types := map[extension.Kind]ebpf.ProgramType{
 		extension.Pod: ebpf.SchedCLS, extension.Overlay: ebpf.SchedCLS, extension.Device: ebpf.SchedCLS,
 		extension.XDP: ebpf.XDP, extension.Socket: ebpf.CGroupSockAddr,
 	}
+	hasEntrypoint := false
 	for _, name := range slices.Sorted(maps.Keys(spec.Programs)) {
 		place := entrypointPlaces()[name]
 		switch has := spec.Programs[name].Type; {
 		case place == "" && !tailCalled(spec, name):
 			return fmt.Errorf("the program %q is neither an entrypoint nor in a PROG_ARRAY; delete it, or use the key %s",
-				name, names)
+				name, entrypointNames())
 		case place != "" && has != types[place]:
 			return fmt.Errorf("the program %q has the type %v; use one of the type %v", name, has, types[place])
-		case place == extension.Socket && x.opts.Cgroup == "":
-			return fmt.Errorf("the program %q needs a cgroup; set Options.Cgroup or -extension-cgroup", name)
 		}
+		hasEntrypoint = hasEntrypoint || place != ""
 	}
 
-	if !slices.ContainsFunc(slices.Collect(maps.Keys(types)), x.hasProgram) {
-		return fmt.Errorf("the collection has no entrypoint; give a program the key %s", names)
+	if !hasEntrypoint {
+		return fmt.Errorf("the collection has no entrypoint; give a program the key %s", entrypointNames())
 	}
-	return x.validateTunnel()
+	return nil
 }
 
-// validateTunnel refuses programs for a tunnel that the backend does not have.
-func (x *Host) validateTunnel() error {
+// validatePlaces refuses code for a cgroup or a tunnel that the agent does not have.
+func (x *Host) validatePlaces() error {
+	if x.hasProgram(extension.Socket) && x.opts.Cgroup == "" {
+		return errors.New("the code for connect4 and connect6 needs a cgroup; set Options.Cgroup or -extension-cgroup")
+	}
 	if !x.hasProgram(extension.Overlay) {
 		return nil
 	}
 
 	backend := x.config.Backend
 	kind := string(x.tunnelKind())
-	programs := x.opts.Programs.Programs
 	switch description, _ := overlay.Describe(backend); {
 	case description.Device == "":
-		return fmt.Errorf("the backend %s has no device; delete the programs for the tunnel", backend.Name())
-	case programs["from_"+kind] == nil && programs["to_"+kind] == nil:
-		return fmt.Errorf("the programs for the tunnel do not fit the backend %s; add from_%s or to_%[2]s",
+		return fmt.Errorf("the backend %s has no device; delete the hooks and programs for the tunnel", backend.Name())
+	case !x.hasEntrypoint("from_"+kind) && !x.hasEntrypoint("to_"+kind):
+		return fmt.Errorf("the hooks and programs for the tunnel do not fit the backend %s; add from_%s or to_%[2]s",
 			backend.Name(), kind)
 	}
 	return nil
 }
 
-// copyPrograms returns a copy of [Options].Programs for a load.
-func (x *Host) copyPrograms() *ebpf.CollectionSpec {
-	spec := x.opts.Programs.Copy()
+// copyPrograms returns a copy of [Options].Programs, which may be nil, to which hooks can add their maps.
+func copyPrograms(programs *ebpf.CollectionSpec) *ebpf.CollectionSpec {
+	spec := &ebpf.CollectionSpec{}
+	if programs != nil {
+		spec = programs.Copy()
+	}
+	if spec.Maps == nil {
+		spec.Maps = map[string]*ebpf.MapSpec{}
+	}
+
 	for name, p := range spec.Programs {
 		p.Name = name // the agent recognizes its entrypoints in the kernel by their names
 	}
@@ -121,94 +163,47 @@ func (x *Host) copyPrograms() *ebpf.CollectionSpec {
 	return spec
 }
 
-// addPrograms replaces an attachment's pass-all programs with their counterparts in [Options].Programs.
-func (x *Host) addPrograms(a *extension.Attachment) {
-	spec := x.copyPrograms()
-	maps.DeleteFunc(spec.Programs, func(name string, _ *ebpf.ProgramSpec) bool {
-		return a.Spec.Programs[name] == nil && !tailCalled(spec, name)
-	})
-	maps.Copy(a.Spec.Programs, spec.Programs)
-	spec.Programs = a.Spec.Programs
-
-	for name := range x.shared {
-		spec.Maps[name].Contents = nil // a new pod must not reset the entries
-	}
-	a.Spec = spec
-	a.Load.Collection.MapReplacements = x.shared
-}
-
-// keepPrograms loads the attachment in programsDir on the first call, and again if its pins are lost.
-func (x *Host) keepPrograms(ctx context.Context) (err error) {
-	if x.opts.Programs == nil {
-		return nil
-	}
-	if x.shared != nil && nodehost.HasFile(x.opts.BPFDir, programsDir) {
-		return nil
-	}
-
-	plan, err := datapath.NewPlan(x.copyPrograms(), nil, datapath.Options{})
-	if err != nil {
-		return err
-	}
-	a, err := attach.Open(ctx, x.opts.BPFDir, programsDir)
-	if err != nil {
-		return err
-	}
-	defer func() { err = errors.Join(err, a.Close()) }()
-
-	g, err := a.Load(plan, attach.LoadOptions{Collection: ebpf.CollectionOptions{MapReplacements: x.shared}})
-	if err != nil {
-		return err
-	}
-	if err := g.Activate(attach.Points{}); err != nil {
-		return err
-	}
-	if err := attach.Retire(a); err != nil || x.shared != nil {
-		return err
-	}
-
-	// This is the first load, so its maps become the shared ones.
-	shared := map[string]*ebpf.Map{}
-	for name, m := range g.Collection.Maps {
-		if m.Type() == ebpf.ProgramArray || strings.HasPrefix(name, ".") {
-			continue // programs and global variables belong to one place
-		}
-		if shared[name], err = m.Clone(); err != nil {
-			return err
+// at returns the collection and the hooks for some entrypoints. Where the agent has no program of its own, the
+// collection has the one from passAll.
+func (c ownCode) at(passAll map[string]*ebpf.ProgramSpec) (*ebpf.CollectionSpec, []datapath.Hook) {
+	spec := c.spec.Copy()
+	programs := maps.Clone(passAll)
+	for name, p := range spec.Programs {
+		if passAll[name] != nil || tailCalled(spec, name) {
+			programs[name] = p
 		}
 	}
+	spec.Programs = programs
 
-	x.shared = shared
-	close(x.loaded)
-	return nil
+	elsewhere := func(h datapath.Hook) bool { return programs[h.Entrypoint] == nil }
+	return spec, slices.DeleteFunc(slices.Clone(c.hooks), elsewhere)
 }
 
-// Map returns a map of [Options].Programs, which the caller must close. All places share this one map, and it keeps its
-// entries when the agent restarts. Map waits until the running agent has loaded the programs, or ctx ends, so call it
-// from a hook such as Run. PROG_ARRAYs and global variables are not available, because each place has its own.
-func (x *Host) Map(ctx context.Context, name string) (*ebpf.Map, error) {
-	if x.opts.Programs == nil {
-		return nil, fmt.Errorf("open map %q: Options.Programs is nil; set it to the collection with the map", name)
-	}
-
-	select {
-	case <-x.loaded:
-	case <-ctx.Done():
-		return nil, fmt.Errorf("open map %q: the programs are not loaded: %w", name, ctx.Err())
-	}
-
-	if x.shared[name] == nil {
-		return nil, fmt.Errorf("open map %q: Options.Programs has no such shared map; use one of %v",
-			name, slices.Sorted(maps.Keys(x.shared)))
-	}
-	return x.shared[name].Clone()
+// addCode adds the agent's own code to a place's attachment.
+func (x *Host) addCode(a *extension.Attachment) {
+	a.Spec, a.Hooks = x.own.at(a.Spec.Programs)
+	a.Load = x.shared.loadOptions()
 }
 
-// awaitedPrograms names the first place at which this agent has not attached [Options].Programs.
+// planAll plans the agent's code for all places at once.
+func (x *Host) planAll(features datapath.Features) (*datapath.Plan, error) {
+	passAll := map[string]*ebpf.ProgramSpec{}
+	for _, kind := range []extension.Kind{
+		extension.Pod, extension.Overlay, extension.WireGuard, extension.Device, extension.XDP, extension.Socket,
+	} {
+		maps.Copy(passAll, x.passAll(kind, netif.Link{}).Spec.Programs)
+	}
+	maps.DeleteFunc(passAll, func(name string, _ *ebpf.ProgramSpec) bool { return !x.hasEntrypoint(name) })
+
+	spec, hooks := x.own.at(passAll)
+	return datapath.NewPlan(spec, hooks, datapath.Options{Features: features, Counters: true})
+}
+
+// awaitedPrograms names the first place at which this agent has not attached its own code.
 func (x *Host) awaitedPrograms() []string {
 	host := x.host.Load()
 	switch {
-	case x.opts.Programs == nil:
+	case !x.opts.hasCode():
 		return nil
 	case host == nil:
 		return []string{"this agent has not loaded its eBPF programs"}

@@ -11,6 +11,7 @@ import (
 	"github.com/stretchr/testify/require"
 
 	"github.com/cnikit/cnikit/cni/netif"
+	"github.com/cnikit/cnikit/datapath"
 	"github.com/cnikit/cnikit/datapath/extension"
 	"github.com/cnikit/cnikit/overlay"
 	"github.com/cnikit/cnikit/overlay/vxlan"
@@ -30,26 +31,31 @@ func TestProgramsThatWouldNotRunAreRefused(t *testing.T) {
 	tunnel, err := vxlan.New(vxlan.Config{})
 	require.NoError(t, err)
 	incomplete := &ebpf.CollectionSpec{Programs: map[string]*ebpf.ProgramSpec{"xdp": nil}}
+	built, err := datapath.NewPlan(collection(ebpf.SchedCLS, "from_pod"),
+		[]datapath.Hook{hook("acme", "deny", collection(ebpf.SchedCLS, "deny"))}, datapath.Options{})
+	require.NoError(t, err)
 	for want, c := range map[string]struct {
 		spec    *ebpf.CollectionSpec
 		backend overlay.Backend
 	}{
+		"Options.Programs: the collection is a built plan": {built.Build(), tunnel},
 		"has no entrypoint":                     {collection(ebpf.SchedCLS), tunnel},
 		"is nil":                                {incomplete, tunnel},
 		`"to_pods" is neither an entrypoint`:    {collection(ebpf.SchedCLS, "from_pod", "to_pods"), tunnel},
 		`"from_pod" has the type XDP`:           {collection(ebpf.XDP, "from_pod"), tunnel},
-		`"connect4" needs a cgroup`:             {collection(ebpf.CGroupSockAddr, "connect4"), tunnel},
+		`connect6 needs a cgroup`:               {collection(ebpf.CGroupSockAddr, "connect4"), tunnel},
 		"backend vxlan; add from_overlay or to": {collection(ebpf.SchedCLS, "from_wireguard"), tunnel},
 		"the backend routes has no device":      {collection(ebpf.SchedCLS, "to_overlay"), namedBackend{name: "routes"}},
 	} {
 		x := New(Options{Programs: c.spec})
 		x.config.Backend = c.backend
-		require.ErrorContains(t, x.validatePrograms(), want)
+		require.ErrorContains(t, x.prepareCode(), want)
 	}
 }
 
 func TestAPlaceGetsOnlyItsOwnPrograms(t *testing.T) {
 	x := New(Options{Programs: collection(ebpf.SchedCLS, "from_pod", "to_device")})
+	require.NoError(t, x.prepareCode())
 	programs := x.entrypoints(extension.Pod, netif.Link{}).Spec.Programs
 	require.Equal(t, []string{"from_pod", "to_pod"}, slices.Sorted(maps.Keys(programs)))
 	require.Equal(t, "own", programs["from_pod"].License)
@@ -65,7 +71,7 @@ func TestFlagsDoNotRemoveThePlacesOfPrograms(t *testing.T) {
 
 func TestMapWithoutALoadedCollection(t *testing.T) {
 	_, err := New(Options{}).Map(t.Context(), "denied")
-	require.ErrorContains(t, err, "Options.Programs is nil")
+	require.ErrorContains(t, err, "neither Hooks nor Programs")
 	ctx, cancel := context.WithCancel(t.Context())
 	cancel()
 	_, err = New(Options{Programs: collection(ebpf.XDP, "xdp")}).Map(ctx, "denied")

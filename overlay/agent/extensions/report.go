@@ -197,7 +197,7 @@ func newAdviser(o Options) adviser {
 		advice.GrantMap:      "the agent's entrypoints have no maps to share",
 		advice.MigrateMap:    "run the version of the extension that created the map, or one that converts it",
 		advice.RaiseMapLimit: "raise -extension-map-mib",
-		advice.MigrateOnLoad: "give it a new name in the agent's programs",
+		advice.MigrateOnLoad: "give it a new name in the agent's code, or convert it with Options.Migrate",
 	}
 
 	if o.Programs != nil {

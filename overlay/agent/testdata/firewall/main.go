@@ -5,11 +5,14 @@ import (
 	"flag"
 	"fmt"
 	"net/http"
+	"os"
+	"slices"
 	"strconv"
 
 	"github.com/cilium/ebpf"
 	"github.com/cilium/ebpf/asm"
 
+	"github.com/cnikit/cnikit/datapath"
 	"github.com/cnikit/cnikit/datapath/extension"
 	"github.com/cnikit/cnikit/overlay/agent"
 	"github.com/cnikit/cnikit/overlay/agent/extensions"
@@ -23,24 +26,32 @@ func main() {
 	}
 	var release string
 	spec := new(ebpf.CollectionSpec)
-	hooks := extensions.New(extensions.Options{Source: "directory", Each: extension.Extension{Link: true}, Programs: spec})
+	options, name := extensions.Options{Programs: spec}, "denied"
+	if slices.Contains(os.Args, "-hooks") {
+		options, name = asHooks(spec), "example.com/denied"
+	}
+	options.Source, options.Each = "directory", extension.Extension{Link: true}
+	hooks := extensions.New(options)
 	own := agent.Feature{
-		Flags: func(f *flag.FlagSet) { f.StringVar(&release, "release", "first", "") },
+		Flags: func(f *flag.FlagSet) {
+			f.StringVar(&release, "release", "first", "")
+			f.Bool("hooks", false, "run the filter as a hook")
+		},
 		Configure: func(*agent.Config) error {
 			*spec = programs(release)
 			return nil
 		},
 		Start: func(*agent.Node) (agent.Hooks, error) {
-			return agent.Hooks{Pages: map[string]http.Handler{"GET /denied/{link}": denied(hooks)}}, nil
+			return agent.Hooks{Pages: map[string]http.Handler{"GET /denied/{link}": denied(hooks, name)}}, nil
 		},
 	}
 	agent.Main(agent.Config{Program: "cnikit-agent", Backend: backend, Features: []agent.Feature{hooks.Feature(), own}})
 }
 
 // denied prints the counter of a link, and creates or deletes it for the parameter "add" or "delete".
-func denied(hooks *extensions.Host) http.HandlerFunc {
+func denied(hooks *extensions.Host, name string) http.HandlerFunc {
 	return func(w http.ResponseWriter, r *http.Request) {
-		m, err := hooks.Map(r.Context(), "denied")
+		m, err := hooks.Map(r.Context(), name)
 		if err != nil {
 			fmt.Fprint(w, err)
 			return
@@ -62,17 +73,47 @@ func denied(hooks *extensions.Host) http.HandlerFunc {
 // second is the amount by which releases after the first count a packet.
 const second = 1 << 24
 
+// asHooks returns the options for -hooks. Features cannot change them, so they depend on the raw arguments.
+func asHooks(spec *ebpf.CollectionSpec) extensions.Options {
+	hook := func(name, entrypoint, program string) datapath.Hook {
+		return datapath.Hook{
+			Owner: "example.com", Name: name, Entrypoint: entrypoint, Kind: datapath.Pre, Collection: spec, Program: program,
+		}
+	}
+	o := extensions.Options{Hooks: []datapath.Hook{hook("deny", "from_pod", "filter")}}
+	if slices.Contains(os.Args, "-release=second") { // a plan would name the map after this hook
+		o.Hooks = append(o.Hooks, hook("audit", "from_device", "to_device"))
+	}
+	if slices.Contains(os.Args, "-release=migrated") {
+		o.Migrate = map[string]func(from, to *ebpf.Map) error{"example.com/denied": widen}
+	}
+	return o
+}
+
+func widen(from, to *ebpf.Map) error {
+	var link uint32
+	var drops uint64
+	entries := from.Iterate()
+	for entries.Next(&link, &drops) {
+		if err := to.Put(link, [2]uint64{drops}); err != nil {
+			return err
+		}
+	}
+	return entries.Err()
+}
+
 func programs(release string) ebpf.CollectionSpec {
 	const ifindex, next, shot = 40, -1, 2
 	counters := &ebpf.MapSpec{Type: ebpf.Hash, KeySize: 4, ValueSize: 8, MaxEntries: 16, Pinning: ebpf.PinByName}
+	counters.Contents = []ebpf.MapKV{{Key: uint32(0), Value: uint64(0)}}
 	amount, check := int32(1), asm.JEq.Imm(asm.R0, 0, "pass")
 	switch release {
 	case "second":
 		amount, counters.MaxEntries = second, 32
 	case "unsafe":
 		check = asm.JEq.Imm(asm.R6, 0, "pass")
-	case "incompatible":
-		counters.ValueSize = 16
+	case "incompatible", "migrated":
+		counters.ValueSize, counters.Contents = 16, nil
 	}
 	program := func(code ...asm.Instruction) *ebpf.ProgramSpec {
 		return &ebpf.ProgramSpec{Name: "any", Type: ebpf.SchedCLS, License: "GPL", Instructions: code}
