@@ -172,7 +172,7 @@ func (n notice) add(ctx context.Context, r *cni.Request[struct{}]) (*cni.Result,
 	// why is the reason, if any, that the pod must wait for the agent.
 	why := wire.MakeDir(n.client.Socket)
 	if why == nil {
-		why = n.records.WriteUnsynced(record)
+		why = n.records.WriteUnsynced(wire.Stored{Record: record})
 	}
 	if why == nil {
 		_, why = n.passGate(record)

@@ -26,7 +26,8 @@ const CodeNotRecorded cni.Code = 101
 // error the plugin attaches such a pod without the agent.
 const CodeRefused = wire.CodeRefused
 
-// Attachment is the record of an interface of a container. Its JSON form is the content of its file.
+// Attachment is the record of an interface of a container. Its file has its JSON form, and the key "boot"
+// with the ID of the boot to which LinkIndex belongs.
 type Attachment struct {
 	Network     string `json:"network"`
 	ContainerID string `json:"containerID"`
@@ -43,6 +44,14 @@ type Attachment struct {
 	Link      string         `json:"link,omitempty"`
 	MAC       string         `json:"mac,omitempty"` // of the container's interface
 	Addresses []netip.Prefix `json:"addresses,omitempty"`
+
+	// LinkIndex is the interface index of Link, by which eBPF programs know the attachment. Removed gets the index that
+	// Added got, even if the link is gone by then. If a repeated ADD has replaced the link, Removed is called with the
+	// old index, and then Added with the new one.
+	//
+	// It is 0 if there is no such link, and whenever the index could name another link: after a reboot, or if the kernel
+	// has reused it. So delete nothing for 0. The functions that decide whether an attachment is gone always get 0.
+	LinkIndex int `json:"linkIndex,omitempty"`
 }
 
 func (a Attachment) key() wire.Key { return wire.KeyOf(a.Network, a.ContainerID, a.IfName) }
@@ -86,10 +95,17 @@ func (n *Notices) add(ctx context.Context, r *request, netns string) error {
 	}
 
 	a := Attachment(wire.Describe(r, netns))
-	old, err := n.read(a.key())
-	repeated := err == nil && old.NetNS == a.NetNS && old.Link == a.Link && old.MAC == a.MAC
+	link, err := named(a)
+	if err != nil {
+		return err
+	}
+
+	links := n.links()
+	old := n.read(a.key())
+	sameIndex := old.index == 0 || links.recorded(old) == link.Index
+	repeated := old.err == nil && old.NetNS == a.NetNS && old.Link == a.Link && old.MAC == a.MAC && sameIndex
 	if !repeated {
-		if !errors.Is(err, fs.ErrNotExist) { // the runtime has omitted a DEL
+		if !errors.Is(old.err, fs.ErrNotExist) { // the runtime has omitted a DEL
 			if err := n.del(ctx, r); err != nil {
 				return err
 			}
@@ -97,8 +113,16 @@ func (n *Notices) add(ctx context.Context, r *request, netns string) error {
 		r.Undo("record of the attachment", func(ctx context.Context) error { return n.del(ctx, r) })
 	}
 
-	if !reflect.DeepEqual(old, a) { // a gated plugin may have written the record already
-		if err := wire.Records(n.Dir).Write(wire.Record(a)); err != nil {
+	// A gated plugin has written all but the index already, and does not wait for the disk either.
+	known := repeated && reflect.DeepEqual(old.Attachment, a)
+	write := wire.Records(n.Dir).Write
+	if known {
+		write = wire.Records(n.Dir).WriteUnsynced
+	}
+
+	a.LinkIndex = link.Index
+	if !known || old.index != a.LinkIndex {
+		if err := write(links.stored(a)); err != nil {
 			return fmt.Errorf("record the attachment: %w", err)
 		}
 	}
@@ -112,21 +136,22 @@ func identify(r *request) Attachment {
 
 func (n *Notices) del(ctx context.Context, r *request) error {
 	known := identify(r)
-	a, err := n.read(known.key())
-	if errors.Is(err, wire.ErrDamaged) {
-		a, err = known, nil
+	old := n.read(known.key())
+	if errors.Is(old.err, wire.ErrDamaged) {
+		old = record{key: old.key, Attachment: known}
 	}
-	return n.forget(ctx, record{known.key(), a, err})
+	return n.forget(ctx, old)
 }
 
 // forget calls Removed for the readable records, and then removes the files of all in one pass over the directory.
 func (n *Notices) forget(ctx context.Context, records ...record) error {
 	var errs []error
 	done := map[wire.Key]bool{}
+	links := n.links()
 	for _, r := range records {
 		var err error
 		if r.err == nil {
-			err = notify(ctx, n.Removed, r.Attachment)
+			err = links.notify(ctx, n.Removed, r)
 		} else if !errors.Is(r.err, fs.ErrNotExist) && !errors.Is(r.err, wire.ErrDamaged) {
 			err = r.err
 		}
@@ -139,12 +164,12 @@ func (n *Notices) forget(ctx context.Context, records ...record) error {
 }
 
 func (n *Notices) check(ctx context.Context, r *request) error {
-	a, err := n.read(identify(r).key())
-	if err != nil {
+	found := n.read(identify(r).key())
+	if found.err != nil {
 		return cni.Errorf(CodeNotRecorded, "the node agent does not have a record of %s/%s (%w); attach the container again",
-			r.ContainerID, r.IfName, err)
+			r.ContainerID, r.IfName, found.err)
 	}
-	return notify(ctx, n.Check, a)
+	return n.links().notify(ctx, n.Check, found)
 }
 
 func (n *Notices) gc(ctx context.Context, r *request) error {
@@ -172,10 +197,26 @@ func (n *Notices) Restore(ctx context.Context, gone func(Attachment) bool) error
 	}
 
 	err = errors.Join(err, n.forget(ctx, ended...)) // first, because Added may read all records
+	links := n.links()
 	for _, r := range running {
-		err = errors.Join(err, notify(ctx, n.Added, r.Attachment))
+		err = errors.Join(err, n.restore(ctx, links, r))
 	}
 	return err
+}
+
+// restore calls Added for a record. It first stores the index of the link if the record lacks it, as one of a gated
+// plugin or an older agent does, or has that of an earlier link.
+func (n *Notices) restore(ctx context.Context, links hostLinks, r record) error {
+	a, err := links.present(r)
+	if a.LinkIndex != 0 && a.LinkIndex != links.recorded(r) {
+		if links.recorded(r) != 0 {
+			err = links.notify(ctx, n.Removed, r)
+		}
+		if failed := wire.Records(n.Dir).Write(links.stored(a)); failed != nil {
+			err = errors.Join(err, fmt.Errorf("record the index of %s: %w", a.Link, failed))
+		}
+	}
+	return errors.Join(err, notify(ctx, n.Added, a)) // the pod runs in any case
 }
 
 func notify(ctx context.Context, fn func(context.Context, Attachment) error, a Attachment) error {
@@ -194,8 +235,11 @@ var errBlank = errors.New("it has no content")
 // record is the outcome of reading the file of a key.
 type record struct {
 	key wire.Key
-	Attachment
 	err error // matches fs.ErrNotExist if the agent was killed before the file was complete
+
+	Attachment // without LinkIndex, which only [hostLinks] may fill in
+	index      int
+	boot       string
 }
 
 // Attachments returns the records, sorted by network, container and interface name. With an error for
@@ -203,9 +247,11 @@ type record struct {
 func (n *Notices) Attachments() ([]Attachment, error) {
 	records, err := n.records()
 	var all []Attachment
+	links := n.links()
 	for _, r := range records {
 		if r.err == nil {
-			all = append(all, r.Attachment)
+			a, _ := links.indexed(r) // a process that cannot read the links gets no index
+			all = append(all, a)
 		} else if !errors.Is(r.err, fs.ErrNotExist) {
 			err = errors.Join(err, r.err)
 		}
@@ -222,27 +268,30 @@ func (n *Notices) records() ([]record, error) {
 	files, err := wire.FilesByKey(n.Dir, "") // with any suffix
 	var records []record
 	for key := range files {
-		a, err := n.read(key)
-		records = append(records, record{key, a, err})
+		records = append(records, n.read(key))
 	}
 	return records, err
 }
 
 func (n *Notices) file(key wire.Key) string { return wire.Records(n.Dir).File(key) }
 
-func (n *Notices) read(key wire.Key) (a Attachment, err error) {
+func (n *Notices) read(key wire.Key) record {
 	content, err := os.ReadFile(n.file(key))
 	if err != nil {
-		return a, err
+		return record{key: key, err: err}
 	}
 
 	if len(bytes.Trim(content, "\x00")) == 0 {
-		return a, fmt.Errorf("the record %s %w: %w", n.file(key), wire.ErrDamaged, errBlank)
+		return record{key: key, err: fmt.Errorf("the record %s %w: %w", n.file(key), wire.ErrDamaged, errBlank)}
 	}
-	if json.Unmarshal(content, &a) != nil || a.key() != key {
-		return Attachment{}, fmt.Errorf("the record %s %w", n.file(key), wire.ErrDamaged)
+	var s wire.Stored
+	if json.Unmarshal(content, &s) != nil || Attachment(s.Record).key() != key {
+		return record{key: key, err: fmt.Errorf("the record %s %w", n.file(key), wire.ErrDamaged)}
 	}
-	return a, nil
+
+	r := record{key: key, Attachment: Attachment(s.Record), index: max(s.LinkIndex, 0), boot: s.Boot}
+	r.LinkIndex = 0
+	return r
 }
 
 // checkWritable returns an error if records cannot be written, which would fail every ADD.

@@ -38,14 +38,14 @@ func (a *agent) prune(ctx context.Context, key wire.Key) (err error) {
 	}
 	defer a.locks.unlock(key)
 
-	pod, err := a.Notices.read(key)
-	if err != nil || !a.Gone(pod) {
+	pod := a.Notices.read(key)
+	if pod.err != nil || !a.Gone(pod.Attachment) {
 		return nil // a damaged record does not say whether its pod runs
 	}
 
 	ctx, cancel := context.WithTimeout(ctx, a.Timeout)
 	defer cancel()
-	if err := notify(ctx, a.Notices.Removed, pod); err != nil {
+	if err := a.Notices.links().notify(ctx, a.Notices.Removed, pod); err != nil {
 		return err
 	}
 	return os.RemoveAll(a.Notices.file(key)) // a gated plugin may have removed it

@@ -25,9 +25,16 @@ type Record struct {
 	Link         string         `json:"link,omitempty"`
 	MAC          string         `json:"mac,omitempty"`
 	Addresses    []netip.Prefix `json:"addresses,omitempty"`
+	LinkIndex    int            `json:"linkIndex,omitempty"`
 }
 
-// Describe returns the record for an ADD with a prevResult.
+// Stored is the content of a record's file.
+type Stored struct {
+	Record
+	Boot string `json:"boot,omitempty"` // the kernel's boot_id, without which LinkIndex means nothing
+}
+
+// Describe returns the record for an ADD with a prevResult. Only the agent adds LinkIndex.
 func Describe(r *cni.Request[struct{}], netns string) Record {
 	a := Record{Network: r.Network, ContainerID: r.ContainerID, IfName: r.IfName, NetNS: netns}
 	a.PodNamespace, _ = r.Args.Get("K8S_POD_NAMESPACE")
@@ -59,12 +66,12 @@ type Records string
 func (dir Records) File(key Key) string { return filepath.Join(string(dir), key.String()+".json") }
 
 // Write returns when the record is on disk.
-func (dir Records) Write(r Record) error { return dir.write(r, disk.Replace) }
+func (dir Records) Write(r Stored) error { return dir.write(r, disk.Replace) }
 
 // WriteUnsynced is Write for a record that matters only while its pod runs. A power cut may leave it empty.
-func (dir Records) WriteUnsynced(r Record) error { return dir.write(r, disk.ReplaceUnsynced) }
+func (dir Records) WriteUnsynced(r Stored) error { return dir.write(r, disk.ReplaceUnsynced) }
 
-func (dir Records) write(r Record, replace func(_, _ string, _ []byte, _ os.FileMode) error) error {
+func (dir Records) write(r Stored, replace func(_, _ string, _ []byte, _ os.FileMode) error) error {
 	content, err := json.Marshal(r)
 	if err != nil {
 		return err
