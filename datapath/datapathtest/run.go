@@ -2,11 +2,6 @@ package datapathtest
 
 import (
 	"errors"
-	"os"
-	"os/exec"
-	"path/filepath"
-	"regexp"
-	"strings"
 	"syscall"
 	"testing"
 
@@ -78,38 +73,4 @@ type LookupContext struct {
 	LocalPort  uint32
 	Ifindex    uint32
 	_          [4]byte
-}
-
-// Compile compiles a C file with clang, with BTF, and reads the object. The flags are added to clang's arguments.
-// If clang is not installed, the test is skipped. An edit of the file or its headers invalidates a cached result.
-func Compile(t testing.TB, source string, flags ...string) *ebpf.CollectionSpec {
-	t.Helper()
-
-	object := filepath.Join(t.TempDir(), filepath.Base(source)+".o")
-	args := append([]string{"-target", "bpf", "-mcpu=v3", "-O2", "-g", "-Wall", "-Werror", "-c", source, "-o", object},
-		flags...)
-	args = append(args, "-MD", "-MF", object+".d")
-	if out, err := exec.CommandContext(t.Context(), testenv.Tool(t, "clang"), args...).CombinedOutput(); err != nil {
-		t.Fatalf("compile %s: %v\n%s", source, err, out)
-	}
-
-	if err := statInputs(object + ".d"); err != nil {
-		t.Fatalf("compile %s: %v", source, err)
-	}
-
-	spec, err := ebpf.LoadCollectionSpec(object)
-	if err != nil {
-		t.Fatalf("compile %s: read object: %v", source, err)
-	}
-	return spec
-}
-
-// statInputs shows the files in clang's dependency list to Go's test cache, which sees only what this process accesses.
-func statInputs(list string) error {
-	rule, err := os.ReadFile(list)
-	unescape := strings.NewReplacer(`\ `, " ", `\#`, "#", "$$", "$")
-	for _, word := range regexp.MustCompile(`(\\ |\S)+`).FindAllString(string(rule), -1) {
-		_, _ = os.Stat(unescape.Replace(word)) // the rule's target and line continuations are not files
-	}
-	return err
 }
