@@ -12,10 +12,17 @@ import (
 // that [Supports] lists. Like the other requirement helpers, it skips the test with the
 // reason if a requirement is not met, or fails it if CI=true is in the environment.
 // With "go test -short" it always skips the test.
+//
+// The further kind "bpf" declares that the test or its programs load eBPF, which needs
+// Linux 6.1, and root outside of a user namespace.
 func Need(t testing.TB, kinds ...string) {
 	t.Helper()
 	testenv.NetAdmin(t)
 	for _, kind := range kinds {
+		if kind == "bpf" {
+			testenv.BPF(t)
+			continue
+		}
 		testenv.Need(t, "the kernel's "+kind, probe(kind))
 	}
 }
