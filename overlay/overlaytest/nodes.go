@@ -3,7 +3,6 @@ package overlaytest
 import (
 	"context"
 	"crypto/rand"
-	"encoding/json"
 	"errors"
 	"fmt"
 	"io/fs"
@@ -107,9 +106,14 @@ func (c *cluster) linkPlugins(executables []string) string {
 func (c *cluster) requireAgents() {
 	c.Helper()
 	for _, n := range c.nodes {
-		if err := n.unexpectedExit(); err != nil {
-			c.Fatal(err)
-		}
+		n.requireAgent()
+	}
+}
+
+func (n *Node) requireAgent() {
+	n.cluster.Helper()
+	if err := n.unexpectedExit(); err != nil {
+		n.cluster.Fatal(err)
 	}
 }
 
@@ -130,14 +134,35 @@ func (c *cluster) await(step string, check func() error) {
 	})
 }
 
-// Path returns the path at which the test reads and writes a file of the node, such as "/etc/cni/net.d".
+// Path returns the path at which the test reads and writes a file of the node, such as "/etc/cni/net.d", a pinned
+// map in "/sys/fs/bpf", or the socket of an extension.
 func (n *Node) Path(name string) string { return filepath.Join(n.machine.Dir, name) }
 
 // Start runs the agent's "run" command with $NODE_NAME, -bin-dir=/opt/cni/bin and the given flags. Like a rollout, it
-// waits until the "status" and "ready" commands report that the node is ready and not degraded.
+// waits until the "status" and "ready" commands report that the node is ready and not degraded. It fails the test
+// with the error of [Node.TryStart].
 //
 // After [Node.Stop] or [Node.Kill], Start restarts the agent on the same files, and the flags may differ.
 func (n *Node) Start(flags ...string) {
+	n.cluster.Helper()
+	if err := n.TryStart(flags...); err != nil {
+		n.cluster.Fatal(err)
+	}
+}
+
+// TryStart is like [Node.Start] for an agent that may fail, such as a release whose eBPF program the verifier refuses.
+// It returns the reason, and leaves the node in one of two states:
+//
+//   - The agent has exited. The error has its last message, and wraps an [*exec.ExitError] unless the exit code is 0.
+//     You can start the next agent at once.
+//   - The agent runs, but the node is not ready or is degraded. The error lists the findings with their codes and
+//     fixes, and wraps each [reconcile.Finding]. You can inspect the node and try to add pods. Call [Node.Stop] or
+//     [Node.Kill] before the next start.
+//
+// TryStart gives up once the agent has reported a fault and then made no progress for five seconds, or for longer on a
+// slow machine. A [reconcile.Blocker] without a warning is normal during a start, so such an agent gets two minutes.
+// A warning without a blocker does not degrade the node, and is no error.
+func (n *Node) TryStart(flags ...string) error {
 	c := n.cluster
 	c.Helper()
 	if n.agent != nil {
@@ -147,6 +172,7 @@ func (n *Node) Start(flags ...string) {
 	c.must(n.writeTopology(), "write "+TopologyFile)
 	cmd := n.machine.Logged(c, n.Program, slices.Concat(c.runArgs, flags)...)
 	cmd.Env = n.environment()
+	logStart := len(n.log())
 	n.agent = n.machineFor(cmd.Cmd).Launch(c, cmd)
 	c.Cleanup(func() { // before Launch kills the agent
 		if err := n.unexpectedExit(); err != nil && !c.Failed() {
@@ -155,7 +181,7 @@ func (n *Node) Start(flags ...string) {
 		n.agent = nil
 	})
 
-	c.await("wait until "+n.Name+" is ready", n.ready)
+	return n.awaitReady(logStart)
 }
 
 // machineFor returns the node's machine, with threads that are prepared for a command.
@@ -190,33 +216,6 @@ func (n *Node) writeTopology() error {
 		all = append(all, other.Node)
 	}
 	return file.Write(path, all)
-}
-
-// ready returns nil if the node is ready. It asks the running agent first, because the status file may be left over
-// from an earlier one.
-func (n *Node) ready() error {
-	out, err := n.Run("status", "-json")
-	if err != nil {
-		return fmt.Errorf("%w\n%s", err, out)
-	}
-
-	var report struct {
-		Starting bool
-		Blockers []string
-	}
-	if err := json.Unmarshal([]byte(out), &report); err != nil {
-		return fmt.Errorf("read the output of status -json: %w", err)
-	}
-
-	if len(report.Blockers) > 0 {
-		return fmt.Errorf("degraded: %s", strings.Join(report.Blockers, "; "))
-	}
-	if report.Starting {
-		return errors.New("the agent still shows the previous agent's report")
-	}
-
-	_, err = n.Run("ready") // plugins read the file, which is written a round later
-	return err
 }
 
 // Stop stops the agent with SIGTERM, and requires exit code 0.

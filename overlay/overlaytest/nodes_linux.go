@@ -18,6 +18,7 @@ func (c *cluster) addNodes(count int, program string) {
 		// Without a link-local address, the kernel does not solicit a neighbor for the packets that it forwards.
 		machine := rig.NewNode(c, underlay, address4.String(), address6.String(), fmt.Sprintf("fe80::%d/64", i))
 		machine.Isolate(c)
+		machine.LinkSys(c)
 
 		n := &Node{Program: program, Namespace: machine.NS, cluster: c, machine: machine, Node: overlay.Node{
 			Name: fmt.Sprint("node", i), UID: fmt.Sprint("uid-", i),

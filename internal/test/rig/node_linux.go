@@ -82,6 +82,21 @@ func (n *Node) Isolate(t testing.TB) {
 	}
 }
 
+// LinkSys makes Dir/sys lead to the /sys of an isolated node, and so to its bpffs. A descriptor is the only way into
+// another mount namespace that needs no mount on the machine, which a killed test would leave behind.
+func (n *Node) LinkSys(t testing.TB) {
+	t.Helper()
+	var sys *os.File
+	Must(t, n.Do(func() (err error) {
+		sys, err = os.Open("/sys")
+		return err
+	}))
+
+	link := filepath.Join(n.Dir, "sys")
+	t.Cleanup(func() { _, _ = os.Remove(link), sys.Close() })
+	Must(t, os.Symlink(fmt.Sprintf("/proc/%d/fd/%d", os.Getpid(), sys.Fd()), link))
+}
+
 // cover mounts the private directories of root in the thread's new mount namespace. The kept paths stay visible, but
 // only one of them stays writable.
 func cover(root string, kept []string, writable string) error {

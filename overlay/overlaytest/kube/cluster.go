@@ -144,14 +144,25 @@ func (c *Cluster) put(objects []fakeapi.Object) {
 // starts the agent with any further flags. It waits until the node is ready and the container's probes pass.
 func (c *Cluster) Start(n *overlaytest.Node, flags ...string) {
 	c.t.Helper()
+	rig.Must(c.t, c.TryStart(n, flags...))
+}
+
+// TryStart is like [Cluster.Start], but returns the error of an init container, after which no agent runs, or that of
+// [overlaytest.Node.TryStart]. A probe that fails on a ready node still fails the test.
+func (c *Cluster) TryStart(n *overlaytest.Node, flags ...string) error {
+	c.t.Helper()
 	agent := c.agents[n]
 	if c.api.Get("nodes", n.Name) == nil {
 		c.api.Put(nodeObject(n))
 	}
-	rig.Must(c.t, agent.runInitContainers())
+	if err := agent.runInitContainers(); err != nil {
+		return err
+	}
 
 	agent.replaceNext(append(agent.command(), flags...))
-	n.Start()
+	if err := n.TryStart(); err != nil {
+		return err
+	}
 
 	for _, probe := range []*corev1.Probe{agent.StartupProbe, agent.ReadinessProbe, agent.LivenessProbe} {
 		switch p := valueOf(probe); {
@@ -161,6 +172,7 @@ func (c *Cluster) Start(n *overlaytest.Node, flags ...string) {
 			rig.Retry(c.t, "the probe passes", func() error { return agent.run(p.Exec.Command) })
 		}
 	}
+	return nil
 }
 
 func nodeObject(n *overlaytest.Node) *corev1.Node {
