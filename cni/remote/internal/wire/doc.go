@@ -33,4 +33,7 @@
 //
 //	{"version": 1, "closed": ["bank", "shop"]}
 //	{"version": 2, "closed": ["*"], "open": ["kube-system"]}
+//
+// The directory of notices has a file for each attachment, with the JSON form of [Stored]. The keys "linkIndex" and
+// "boot" are optional: only the agent writes them, and an older one drops them when it rewrites the file.
 package wire
