@@ -4,7 +4,6 @@ import (
 	"context"
 	"fmt"
 	"os"
-	"os/exec"
 	"path/filepath"
 	"slices"
 	"strings"
@@ -84,11 +83,14 @@ func compile(t testing.TB, source string, flags ...string) []byte {
 	if inGuest() {
 		return must(os.ReadFile("/" + source + strings.Join(flags, "")))(t)
 	}
-	cmd := exec.Command(testenv.Tool(t, "clang"),
-		append(flags, "-target", "bpf", "-O2", "-g", "-c", "testdata/"+source, "-o", "-")...)
-	cmd.Stderr = os.Stderr
-	once, _ := compiled.LoadOrStore(fmt.Sprint(source, flags), sync.OnceValues(cmd.Output))
-	return must(once.(func() ([]byte, error))())(t)
+
+	key := fmt.Sprint(source, flags)
+	object, ok := compiled.Load(key)
+	if !ok {
+		object = datapathtest.CompileObject(t, "testdata/"+source, flags...)
+		compiled.Store(key, object)
+	}
+	return object.([]byte)
 }
 
 // rig is a host with a source that the test changes.
