@@ -5,6 +5,16 @@
 // To test a whole agent with its plugins on several nodes, start with [Nodes]. Package overlaytest/kube adds
 // Kubernetes and your manifest.
 //
+// # Agents
+//
+// [Node.Start] fails the test within seconds if the agent exits, or cannot get past a fault. To test such a failure,
+// call [Node.TryStart], which returns the reason.
+//
+// Each node has a bpffs of its own at /sys/fs/bpf, which its agents and plugins share until the test ends. The test
+// opens a pinned map at node.Path("/sys/fs/bpf/..."), and serves an extension by passing
+// node.Path("/run/cnikit/extensions/NAME/plugin.sock") to Start of package extensiontest. A user namespace has no
+// bpffs, so begin such a test with cnitest.Need(t, "bpf"), which skips it there.
+//
 // # Backends
 //
 // Each case builds nodes with one pod each from network namespaces on one link, and runs a backend and an engine on

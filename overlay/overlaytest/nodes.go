@@ -280,7 +280,8 @@ func (n *Node) AddPod(name string) *Pod {
 }
 
 // TryAddPod is like [Node.AddPod], but returns the error if a plugin refuses the pod. It passes capability arguments,
-// such as "portMappings", to the plugins that declare them.
+// such as "portMappings", to the plugins that declare them. A pod's annotations are the capability
+// "io.kubernetes.cri.pod-annotations", with a map[string]string.
 func (n *Node) TryAddPod(name string, capabilities map[string]any) (*Pod, error) {
 	c := n.cluster
 	c.Helper()

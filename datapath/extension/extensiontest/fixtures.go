@@ -107,7 +107,18 @@ func BPFFS(t testing.TB) string {
 
 // Start runs an extension until stop is called or the test ends. It returns when the extension has a new
 // socket at the path.
+//
+// The path may be on a node of package overlaytest, as in node.Path("/run/cnikit/extensions/NAME/plugin.sock"). Then
+// serve gets another socket, to which Start relays the agent's calls, so that the extension finds the node's pins.
 func Start(t testing.TB, socket string, serve func(ctx context.Context, socket string) error) (stop func()) {
+	t.Helper()
+	if root := nodeRoot(socket); root != "" {
+		return startOnNode(t, root, socket, serve)
+	}
+	return start(t, socket, serve)
+}
+
+func start(t testing.TB, socket string, serve func(ctx context.Context, socket string) error) (stop func()) {
 	t.Helper()
 	before, _ := os.Stat(socket)
 	stop, ended := background(t, func(ctx context.Context) error { return serve(ctx, socket) })

@@ -17,7 +17,6 @@ import (
 
 	"google.golang.org/grpc"
 	"google.golang.org/grpc/codes"
-	"google.golang.org/grpc/credentials/insecure"
 	"google.golang.org/grpc/metadata"
 	"google.golang.org/grpc/status"
 	"google.golang.org/protobuf/encoding/protowire"
@@ -270,17 +269,11 @@ func serve(ctx context.Context, socket string, service wire.Server) error {
 
 // call opens a connection for each call, so the subject must not depend on one.
 func (r *relay) call(ctx context.Context, method string, request, response proto.Message) error {
-	conn, err := grpc.NewClient("unix://"+r.socket, grpc.WithTransportCredentials(insecure.NewCredentials()))
-	if err != nil {
-		return err
-	}
-	defer func() { _ = conn.Close() }()
-
 	if r.plain {
 		defer strip(response)
 		strip(request)
 	}
-	return conn.Invoke(metadata.AppendToOutgoingContext(ctx, wire.VersionKey, "1.20.2"), method, request, response)
+	return invoke(metadata.AppendToOutgoingContext(ctx, wire.VersionKey, "1.20.2"), r.socket, method, request, response)
 }
 
 // runStepOnce runs a step of the script, unless it is nil or has already run.

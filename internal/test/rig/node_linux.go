@@ -83,7 +83,8 @@ func (n *Node) Isolate(t testing.TB) {
 }
 
 // LinkSys makes Dir/sys lead to the /sys of an isolated node, and so to its bpffs. A descriptor is the only way into
-// another mount namespace that needs no mount on the machine, which a killed test would leave behind.
+// another mount namespace that needs no mount on the machine, which a killed test would leave behind. Package
+// extensiontest recognizes a node by this link.
 func (n *Node) LinkSys(t testing.TB) {
 	t.Helper()
 	var sys *os.File
