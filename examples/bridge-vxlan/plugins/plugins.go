@@ -19,28 +19,40 @@ import (
 	"github.com/cnikit/cnikit/overlay/policy/guard"
 )
 
-// All returns the plugins by type. The IPAM plugin cnikit-ipam is built in; CNI_PATH is searched for other IPAM
+// All returns the plugins of the reference network by type. The IPAM plugin cnikit-ipam is built in; CNI_PATH is searched for other IPAM
 // plugins. If a configuration names the socket of an agent, the plugins can use it: for the MTU, for
 // "notify": "cnikit-notices", and for "ipam": {"remote": true}.
 func All() cni.Builtin {
+	all := For("cnikit")
+	all[plugin.Type] = ipam()
+	return all
+}
+
+// For returns the standard plugins under the name of a program: PROGRAM-bridge, -ptp, -portmap, -bandwidth, -notices
+// and -loopback. Pass them to package overlay/agent as Config.Plugins, with the same name as Config.Program.
+//
+// They work like those of [All], but the network installs no file of the reference network. Its conflist still names
+// cnikit-ipam, which is built into the first two. The map is new, so you can add, replace or delete plugins.
+func For(program string) cni.Builtin {
 	agent := remote.Client{}
-	ipam := agent.IPAMOr(plugin.Plugin().Handler())
 	notices := guard.Notices()
 
-	delegates := cni.Executors{cni.Builtin{"cnikit-ipam": ipam, "cnikit-notices": notices}, cni.Exec{}}
+	delegates := cni.Executors{cni.Builtin{plugin.Type: ipam(), "cnikit-notices": notices}, cni.Exec{}}
 	bridge, ptp := bridge.Plugin(), ptp.Plugin()
 	bridge.Delegates, ptp.Delegates = delegates, delegates
 
 	return cni.Builtin{
-		"cnikit-bridge":    agent.WithMTU(bridge.Handler()),
-		"cnikit-ptp":       agent.WithMTU(ptp.Handler()),
-		"cnikit-ipam":      ipam,
-		"cnikit-portmap":   portmap.Plugin().Handler(),
-		"cnikit-loopback":  loopback.Plugin().Handler(),
-		"cnikit-bandwidth": bandwidth.Handler(),
-		"cnikit-notices":   notices,
+		program + "-bridge":    agent.WithMTU(bridge.Handler()),
+		program + "-ptp":       agent.WithMTU(ptp.Handler()),
+		program + "-portmap":   portmap.Plugin().Handler(),
+		program + "-loopback":  loopback.Plugin().Handler(),
+		program + "-bandwidth": bandwidth.Handler(),
+		program + "-notices":   notices,
 	}
 }
+
+// ipam takes IPs from the configuration's ranges, or from the agent if the configuration says so.
+func ipam() cni.Handler { return remote.Client{}.IPAMOr(plugin.Plugin().Handler()) }
 
 // Main runs the plugin that the executable is named after. It accepts the names in [All], and those of the reference
 // plugins that they replace. Without CNI_COMMAND, the argument "version" or "-version" prints the version.
