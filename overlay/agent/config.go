@@ -5,6 +5,7 @@ import (
 	"context"
 	"io"
 	"log/slog"
+	"maps"
 	"os"
 	"os/signal"
 	"path/filepath"
@@ -55,8 +56,16 @@ type Config struct {
 	// each of their names, and serves the plugin when it is executed by that name. If Executables.From has the file
 	// PROGRAM-plugins, which must serve the same plugins with [cni.Builtin.Main], the agent installs that instead.
 	//
-	// The default conflist uses PROGRAM-bridge, -ptp, -portmap and -bandwidth, if they are here, instead of ours. The
-	// first two should have cnikit-ipam built in. PROGRAM-notices is chained if no other plugin sends notices.
+	// For, in package examples/bridge-vxlan/plugins, returns the standard plugins under your program's name. To replace
+	// one of them, set its entry. These names have a meaning:
+	//
+	//   - PROGRAM-bridge, -ptp, -portmap and -bandwidth replace the cnikit- plugins in the default conflist, so that
+	//     your network leaves those files alone. The first two should have cnikit-ipam built in. A built-in IPAM
+	//     plugin, whatever its name, needs neither a file nor an entry.
+	//   - PROGRAM-notices follows the main plugin, even a template's, if notices are needed and no plugin sends them.
+	//   - Any name that ends in -loopback also becomes the node's loopback, as a copy that can outlive your network.
+	//
+	// A plugin with another name is installed, but runs only if [Conflist].Chain or a template names it.
 	Plugins cni.Builtin
 
 	DataDir    string // -data-dir: for leases and the stored topology; default /var/lib/cni/networks
@@ -88,10 +97,46 @@ type Conflist struct {
 	// Template makes the conflist for other plugins. An operator can replace it with -conflist-template. The agent
 	// recognizes the pods of every plugin that marks its links with a netif.Owner.
 	Template *install.Template
+
+	// Chain adds plugins to the conflist, whichever plugin or template it has. They run in this order, after the main
+	// plugin and [Hooks].PodAdded, and before host ports open and bandwidth limits apply. They never replace a standard
+	// plugin, whatever their capabilities.
+	//
+	// With a template, they also follow its other plugins up to the one for host ports. If it already names a type,
+	// that entry keeps its place and its values, and gets the keys and capabilities that it lacks. A template that
+	// has it before the plugin that sends notices is invalid.
+	//
+	// A plugin that a later release omits leaves the conflist. Its executable stays until uninstall, because the
+	// runtime needs it to delete the pods that it has served.
+	Chain []ChainedPlugin
 }
 
-// Executables describes the plugins that the agent installs and repairs: [Config].Plugins, and each one that the
-// conflist names and that From has. If the operator has installed a plugin of a template, that file stays.
+// A ChainedPlugin is a plugin that runs for each pod, once its interface exists.
+type ChainedPlugin struct {
+	// Type is the name of the executable, such as "mynet-quota". All programs of a node share these names. It must
+	// be unique in the chain, and cannot be that of a standard plugin.
+	Type string
+
+	// Handler serves the plugin. The agent installs its own executable as Type, even if it has a PROGRAM-plugins, so
+	// each call runs your main function up to [Main]. A feature's Configure comes too late to add a handler, but may
+	// change the other fields.
+	//
+	// Leave it nil for a type in [Config].Plugins, which the faster PROGRAM-plugins can serve, or for another
+	// program's plugin, such as "tuning". The agent installs such a file if Executables.From has it. While it is
+	// missing from Executables.Dir, no pod can start, and the agent reports plugin-missing.
+	Handler cni.Handler
+
+	// Capabilities are the keys of runtimeConfig that the plugin wants, such as "io.kubernetes.cri.pod-annotations".
+	Capabilities []string
+
+	// Config has the plugin's other keys. It is nil, or marshals to a JSON object without the keys that the agent and
+	// the runtime set: type, capabilities, name, cniVersion, prevResult, runtimeConfig and cni.dev/*.
+	Config any
+}
+
+// Executables describes the plugins that the agent installs and repairs: [Config].Plugins, the handlers of
+// [Conflist].Chain, and each one that the conflist names and that From has. If the operator has installed a plugin of
+// a template, that file stays.
 type Executables struct {
 	Dir  string // -bin-dir; default: none for run, and /opt/cni/bin for install and uninstall
 	From string // -executables; default: the directory of the program
@@ -119,6 +164,7 @@ func (c Config) withDefaults() Config {
 	c.Conflist.Plugin = cmp.Or(c.Conflist.Plugin, "auto")
 	c.Conflist.Bridge = cmp.Or(c.Conflist.Bridge, "cni0")
 	c.Filter.KeepSource = slices.Clone(c.Filter.KeepSource) // -keep-source appends to it
+	c.Conflist.Chain = slices.Clone(c.Conflist.Chain)       // features may change it
 	return c
 }
 
@@ -126,9 +172,21 @@ func (c Config) withDefaults() Config {
 // may share a plugin's name. Only the probe for a loopback plugin passes an argument to a plugin.
 func (c Config) servePlugin() {
 	asPlugin := os.Getenv("CNI_COMMAND") != "" || len(os.Args) == 1 || os.Args[0] == conflist.LoopbackType
-	if len(c.Plugins) > 0 && asPlugin {
-		c.Plugins.Main(func() {})
+	if served := c.servedPlugins(); len(served) > 0 && asPlugin {
+		served.Main(func() {})
 	}
+}
+
+// servedPlugins returns the plugins that the program's executable serves.
+func (c Config) servedPlugins() cni.Builtin {
+	served := cni.Builtin{}
+	maps.Copy(served, c.Plugins)
+	for _, p := range c.Conflist.Chain {
+		if p.Handler != nil {
+			served[p.Type] = p.Handler
+		}
+	}
+	return served
 }
 
 // Main is the whole program: it executes the command in os.Args, and exits.

@@ -88,7 +88,7 @@ func (o *options) validateInstall(podCIDRs []netip.Prefix) error {
 		return err
 	}
 	return firstError(o.validateExecutables, o.validateStatus, o.files.ValidateName,
-		func() error { return o.files.Validate(podCIDRs, o.MTU) }, renders, o.files.ValidateBridge)
+		func() error { return o.files.Validate(podCIDRs, o.MTU) }, renders, o.files.ValidateBridge, o.validateHandlers)
 }
 
 func uninstallCommand(o *options) cli.Command {

@@ -19,6 +19,7 @@ import (
 	"strings"
 	"time"
 
+	"github.com/cnikit/cnikit/cni"
 	"github.com/cnikit/cnikit/overlay"
 	"github.com/cnikit/cnikit/overlay/agent/internal/cli"
 	"github.com/cnikit/cnikit/overlay/agent/internal/conflist"
@@ -40,6 +41,8 @@ type options struct {
 	flags          *cli.Flags // of the command
 	hasRunFlags    bool       // the command takes run's flags, which include those of all features
 	build          string     // the output of the version command
+
+	served cni.Builtin // what the executable serves as a plugin, which it decides before the features run
 
 	files    conflist.Settings
 	underlay underlay.Settings
@@ -75,6 +78,7 @@ func newOptions(c Config, stdout, stderr io.Writer) *options {
 	info, _ := debug.ReadBuildInfo()
 	o := &options{
 		Config: c, stdout: text.Terminal{To: stdout}, stderr: text.Terminal{To: stderr},
+		served:   c.servedPlugins(),
 		build:    cli.Version(c.Program, c.Version, info),
 		topology: "/etc/" + c.Network + "/topology.json", logFormat: "text", probePeers: 5,
 		masquerade: !c.Filter.SkipMasquerade, sourceFilter: !c.Filter.SkipSources, tracking: "auto",
@@ -262,6 +266,10 @@ func (o *options) fileSettings() (conflist.Settings, error) {
 	s.Template = o.Conflist.Template
 	s.BinDir, s.From = o.Executables.Dir, o.Executables.From
 	s.Builtin = o.Plugins
+	s.Chain = nil
+	for _, p := range o.Conflist.Chain {
+		s.Chain = append(s.Chain, conflist.ChainedPlugin(p))
+	}
 	if o.StatusFile != "" {
 		s.RunDir = filepath.Dir(o.StatusFile)
 	}
@@ -323,7 +331,7 @@ func (o *options) validateRun() error {
 	return firstError(
 		o.validateSource, o.validateTimes, o.underlay.Validate, o.validateStatus, o.validateExecutables,
 		o.files.ValidateName, func() error { return o.files.Validate(nil, o.MTU) }, o.files.ValidateBridge,
-		o.validateCache, o.validateMonitoring, o.gc.Validate,
+		o.validateHandlers, o.validateCache, o.validateMonitoring, o.gc.Validate,
 	)
 }
 
@@ -372,6 +380,18 @@ func (o *options) validateExecutables() error {
 		return cmp.Or(cli.Absolute("-bin-dir", e.Dir), cli.Absolute("-executables", e.From))
 	case o.given("executables"):
 		return errors.New("-executables: needs -bin-dir; set that too, or omit -executables")
+	}
+	return nil
+}
+
+// validateHandlers refuses a chained plugin that the agent would install, and that would then fail every pod.
+func (o *options) validateHandlers() error {
+	for i, p := range o.Conflist.Chain {
+		if p.Handler != nil && o.served[p.Type] == nil {
+			return cli.Invalid(conflist.ChainField(i, "Type"), p.Type,
+				"has a handler from a feature's Configure, which does not run when the program is executed as a plugin",
+				"declare the plugin in the Config that you pass to the agent")
+		}
 	}
 	return nil
 }

@@ -56,6 +56,8 @@ type Settings struct {
 	TemplateFile string            // replaces Template, if it exists
 	BadTemplate  error             // why that file is invalid
 
+	Chain []ChainedPlugin // added to the default conflist, and to that of any template
+
 	BinDir, From string      // BinDir is empty if something else installs the plugins
 	Builtin      cni.Builtin // the plugins whose source is this program
 	Replace      bool
@@ -64,8 +66,11 @@ type Settings struct {
 	// with other Pod CIDRs, and lacks the rules of an encrypting backend.
 	addNeedsReady bool
 
+	chainEntries []foreignPlugin // one for each plugin of Chain
+	badChain     error           // why Chain is invalid, and has no entries
+
 	types        []string     // the plugins that the conflist names
-	keys         []Keys       // of a sample of the conflist
+	keys         []Keys       // of a sample of the conflist, without Chain
 	bundled      []string     // the executables that the agent installs
 	replaceable  []string     // the ones among them that the operator may have installed instead
 	embeddedIPAM []string     // the IPAM plugins that are built into their plugins, and have no file
@@ -79,6 +84,8 @@ type Settings struct {
 // an optional ConfigMap. An invalid one is not an error, because an agent works without it.
 func (s *Settings) Load(ctx context.Context, log *slog.Logger) {
 	s.portsRefused = sync.OnceValue(func() error { return tryPorts(ctx) })
+
+	s.chainEntries, s.badChain = s.parseChain()
 
 	s.ownTemplate = s.Template != nil
 	if s.TemplateFile != "" {
@@ -118,6 +125,7 @@ func (s *Settings) Load(ctx context.Context, log *slog.Logger) {
 		}
 	}
 
+	s.types = slices.Concat(s.types, s.chainExecutables())
 	s.wantsPortmap = !slices.ContainsFunc(s.keys, Keys.mapsPorts)
 
 	if s.BinDir == "" {
@@ -139,7 +147,8 @@ func (s *Settings) Load(ctx context.Context, log *slog.Logger) {
 
 		s.bundled = append(s.bundled, name)
 		requiredByDefault := s.Template == nil && slices.Contains(required, name)
-		if !slices.Contains(usual, name) && !requiredByDefault {
+		ownChained := s.chainIndex(name) >= 0 && s.handler(name) != nil // another program's file is no substitute
+		if !slices.Contains(usual, name) && !requiredByDefault && !ownChained {
 			s.replaceable = append(s.replaceable, name)
 		}
 	}
@@ -186,7 +195,7 @@ func (s Settings) sample() (File, error) {
 	var faults []error
 	both := []netip.Prefix{netip.MustParsePrefix("192.0.2.0/24"), netip.MustParsePrefix("2001:db8::/64")}
 	for _, podCIDRs := range [][]netip.Prefix{both[:1], both, both[1:]} {
-		content, err := s.Render(podCIDRs, 0)
+		content, err := s.renderStandard(podCIDRs, 0)
 		if err == nil {
 			list, err := chain.Parse(content)
 			return File{List: list, Text: content}, err
@@ -265,7 +274,7 @@ func (s Settings) Validate(podCIDRs []netip.Prefix, mtu int) error {
 	if s.Plugin != "bridge" && s.Plugin != "ptp" {
 		return cli.Invalid("-plugin", s.Plugin, "is not known", "use bridge, ptp or auto, or set -conflist-template")
 	}
-	if err := cli.Absolute("-data-dir", s.DataDir); err != nil {
+	if err := cmp.Or(cli.Absolute("-data-dir", s.DataDir), s.badChain); err != nil {
 		return err
 	}
 

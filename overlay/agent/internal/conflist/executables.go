@@ -40,10 +40,21 @@ const self = "/proc/self/exe"
 
 // source returns the file from which the agent installs a plugin.
 func (s Settings) source(name string) string {
-	if s.Builtin[name] != nil {
+	switch {
+	case s.chainHandler(name) != nil: // PROGRAM-plugins may lack it
+		return self
+	case s.Builtin[name] != nil:
 		return s.builtinSource()
 	}
 	return filepath.Join(s.From, name)
+}
+
+// handler returns a plugin that is linked into this program, or nil.
+func (s Settings) handler(name string) cni.Handler {
+	if h := s.chainHandler(name); h != nil {
+		return h
+	}
+	return s.Builtin[name]
 }
 
 // builtinSource returns the file that serves the program's own plugins. One without the agent starts faster.
@@ -130,8 +141,10 @@ func (s Settings) Explain(err error) error {
 // newExecutables returns the target for the plugins in the directory from which runtimes execute them.
 func (s Settings) newExecutables() (*install.Executables, error) {
 	sources := map[string]string{}
-	for name := range s.Builtin {
-		sources[name] = s.builtinSource()
+	for _, name := range s.bundled {
+		if s.handler(name) != nil {
+			sources[name] = s.source(name)
+		}
 	}
 
 	e, err := install.NewExecutables("executables", s.BinDir, install.ExecutablesOptions{
@@ -313,8 +326,8 @@ func (s Settings) newVersions() *install.Versions {
 	})
 
 	versions.Builtin = cni.Builtin{}
-	for name, handler := range s.Builtin {
-		if ours(name) {
+	for _, name := range s.bundled {
+		if handler := s.handler(name); handler != nil && ours(name) {
 			versions.Builtin[name] = handler
 		}
 	}

@@ -35,6 +35,15 @@ func (s Settings) podNetwork(podCIDRs []netip.Prefix, mtu int) install.Network {
 
 // Render returns the conflist of a node.
 func (s Settings) Render(podCIDRs []netip.Prefix, mtu int) ([]byte, error) {
+	content, err := s.renderStandard(podCIDRs, mtu)
+	if err != nil {
+		return nil, err
+	}
+	return s.withChain(content)
+}
+
+// renderStandard returns the conflist without Chain, which thus cannot displace a standard plugin.
+func (s Settings) renderStandard(podCIDRs []netip.Prefix, mtu int) ([]byte, error) {
 	content, err := s.render(s.podNetwork(podCIDRs, mtu))
 	if err != nil {
 		return nil, err
