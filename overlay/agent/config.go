@@ -5,7 +5,6 @@ import (
 	"context"
 	"io"
 	"log/slog"
-	"maps"
 	"os"
 	"os/signal"
 	"path/filepath"
@@ -178,15 +177,14 @@ func (c Config) servePlugin() {
 }
 
 // servedPlugins returns the plugins that the program's executable serves.
-func (c Config) servedPlugins() cni.Builtin {
-	served := cni.Builtin{}
-	maps.Copy(served, c.Plugins)
-	for _, p := range c.Conflist.Chain {
-		if p.Handler != nil {
-			served[p.Type] = p.Handler
-		}
+func (c Config) servedPlugins() cni.Builtin { return conflist.Linked(c.Plugins, c.Conflist.chain()) }
+
+// chain converts Chain for package conflist.
+func (c Conflist) chain() (chain []conflist.ChainedPlugin) {
+	for _, p := range c.Chain {
+		chain = append(chain, conflist.ChainedPlugin(p))
 	}
-	return served
+	return chain
 }
 
 // Main is the whole program: it executes the command in os.Args, and exits.

@@ -35,6 +35,10 @@ import (
 // runProgram is the main function of one file for agent and plugins. It has our plugins, and the plugin acme with a
 // built-in IPAM plugin.
 func runProgram() {
+	if strings.HasPrefix(filepath.Base(os.Args[0]), chainProgram) {
+		runChainProgram()
+	}
+
 	acme := ptp.Plugin()
 	acme.Delegates = cni.Executors{cni.Builtin{"acme-ipam": plugin.Plugin().Handler()}, cni.Exec{}}
 	all := plugins.All()

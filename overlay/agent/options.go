@@ -266,10 +266,7 @@ func (o *options) fileSettings() (conflist.Settings, error) {
 	s.Template = o.Conflist.Template
 	s.BinDir, s.From = o.Executables.Dir, o.Executables.From
 	s.Builtin = o.Plugins
-	s.Chain = nil
-	for _, p := range o.Conflist.Chain {
-		s.Chain = append(s.Chain, conflist.ChainedPlugin(p))
-	}
+	s.Chain = o.Conflist.chain()
 	if o.StatusFile != "" {
 		s.RunDir = filepath.Dir(o.StatusFile)
 	}

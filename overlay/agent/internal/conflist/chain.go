@@ -3,6 +3,7 @@ package conflist
 import (
 	"encoding/json"
 	"fmt"
+	"maps"
 	"slices"
 	"strings"
 
@@ -24,14 +25,19 @@ type ChainedPlugin struct {
 // ChainField returns the name by which the program's author knows a field of a chained plugin.
 func ChainField(i int, name string) string { return fmt.Sprintf("Conflist.Chain[%d].%s", i, name) }
 
-// chainHandler returns the handler of a chained plugin that the agent's own executable serves, or nil.
-func (s Settings) chainHandler(kind string) cni.Handler {
-	if i := s.chainIndex(kind); i >= 0 {
-		return s.Chain[i].Handler
+// Linked returns the plugins that a program's executable serves: the built-in ones, and the handlers of its chain.
+func Linked(builtin cni.Builtin, chain []ChainedPlugin) cni.Builtin {
+	linked := cni.Builtin{}
+	maps.Copy(linked, builtin)
+	for _, p := range chain {
+		if p.Handler != nil {
+			linked[p.Type] = p.Handler
+		}
 	}
-	return nil
+	return linked
 }
 
+// chainIndex returns the index of a type in Chain, or -1.
 func (s Settings) chainIndex(kind string) int {
 	return slices.IndexFunc(s.Chain, func(p ChainedPlugin) bool { return p.Type == kind })
 }

@@ -147,7 +147,7 @@ func (s *Settings) Load(ctx context.Context, log *slog.Logger) {
 
 		s.bundled = append(s.bundled, name)
 		requiredByDefault := s.Template == nil && slices.Contains(required, name)
-		ownChained := s.chainIndex(name) >= 0 && s.handler(name) != nil // another program's file is no substitute
+		ownChained := s.chainIndex(name) >= 0 && s.linked()[name] != nil // another program's file is no substitute
 		if !slices.Contains(usual, name) && !requiredByDefault && !ownChained {
 			s.replaceable = append(s.replaceable, name)
 		}

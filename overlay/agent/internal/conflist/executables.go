@@ -3,12 +3,12 @@ package conflist
 import (
 	"bytes"
 	"context"
-	"encoding/json"
 	"errors"
 	"fmt"
 	"io"
 	"io/fs"
 	"log/slog"
+	"maps"
 	"net/netip"
 	"os"
 	"os/exec"
@@ -40,8 +40,8 @@ const self = "/proc/self/exe"
 
 // source returns the file from which the agent installs a plugin.
 func (s Settings) source(name string) string {
-	switch {
-	case s.chainHandler(name) != nil: // PROGRAM-plugins may lack it
+	switch i := s.chainIndex(name); {
+	case i >= 0 && s.Chain[i].Handler != nil: // PROGRAM-plugins may lack it
 		return self
 	case s.Builtin[name] != nil:
 		return s.builtinSource()
@@ -49,13 +49,8 @@ func (s Settings) source(name string) string {
 	return filepath.Join(s.From, name)
 }
 
-// handler returns a plugin that is linked into this program, or nil.
-func (s Settings) handler(name string) cni.Handler {
-	if h := s.chainHandler(name); h != nil {
-		return h
-	}
-	return s.Builtin[name]
-}
+// linked returns the plugins that are linked into this program.
+func (s Settings) linked() cni.Builtin { return Linked(s.Builtin, s.Chain) }
 
 // builtinSource returns the file that serves the program's own plugins. One without the agent starts faster.
 func (s Settings) builtinSource() string {
@@ -78,23 +73,26 @@ func (s Settings) builtInIPAM(ctx context.Context) (found []string) {
 
 	s.StatusFile, s.Device = "", "" // the answer must not depend on an agent
 	sample, _ := s.sample()         // empty without a template
-	_, _ = editPlugins(sample.Text, func(config map[string]json.RawMessage) bool {
-		config["cniVersion"] = ordered.Quote("1.1.0") // the first version with STATUS
-		config["name"] = ordered.Quote(s.Network)
-		text, _ := json.Marshal(config) // was decoded before
+	configs := pluginsOf(sample.Text)
+	for _, entry := range s.chainEntries {
+		configs = append(configs, entry.config)
+	}
+
+	for _, config := range configs {
+		const version = "1.1.0" // the first with STATUS
+		text := objectOf(config).With("cniVersion", ordered.Quote(version)).With("name", ordered.Quote(s.Network)).Encode()
 		keys := KeysOf(text)[0]
 		ipam := keys.IPAM.Type
 		if ipam == "" || host.IsExecutable(s.source(ipam)) || host.HasFile(s.BinDir, ipam) {
-			return false
+			continue
 		}
 
 		status := cni.Invocation{Command: cni.CommandStatus, Config: text, Path: []string{s.From}}
-		executors := cni.Executors{s.Builtin, cni.Exec{Stderr: io.Discard}}
+		executors := cni.Executors{s.linked(), cni.Exec{Stderr: io.Discard}}
 		if _, err := executors.Execute(ctx, keys.Type, status); err == nil {
 			found = append(found, ipam)
 		}
-		return false
-	})
+	}
 	return found
 }
 
@@ -119,12 +117,26 @@ func (s Settings) CheckExecutables() error {
 
 // missingSourcesError reports plugins that -executables lacks. A template fault comes first, as it may be the cause.
 func (s Settings) missingSourcesError(names []string) error {
-	err := cli.Invalid("-executables", s.From, "lacks "+strings.Join(names, " and "),
-		"set it to the directory that contains the plugins")
+	fix := "set it to the directory that contains the plugins"
+	if other := s.otherProgram(); other != "" {
+		fix += fmt.Sprintf("; Config.Plugins has them for a program %q, but Config.Program is %q", other, s.Program)
+	}
+
+	err := cli.Invalid("-executables", s.From, "lacks "+strings.Join(names, " and "), fix)
 	if s.unusable != nil {
 		return fmt.Errorf("%w; without the template, %w", s.unusable, err)
 	}
 	return err
+}
+
+// otherProgram returns the prefix of a built-in main plugin that the agent would use if the program had that name.
+func (s Settings) otherProgram() string {
+	for _, name := range slices.Sorted(maps.Keys(s.Builtin)) {
+		if prefix, ok := strings.CutSuffix(name, "-"+s.Plugin); ok && s.Builtin[s.defaultType()] == nil {
+			return prefix
+		}
+	}
+	return ""
 }
 
 // Explain extends an error about another program's executable with the command that replaces it.
@@ -141,10 +153,8 @@ func (s Settings) Explain(err error) error {
 // newExecutables returns the target for the plugins in the directory from which runtimes execute them.
 func (s Settings) newExecutables() (*install.Executables, error) {
 	sources := map[string]string{}
-	for _, name := range s.bundled {
-		if s.handler(name) != nil {
-			sources[name] = s.source(name)
-		}
+	for name := range s.linked() {
+		sources[name] = s.source(name)
 	}
 
 	e, err := install.NewExecutables("executables", s.BinDir, install.ExecutablesOptions{
@@ -176,6 +186,9 @@ func (s Settings) Install(ctx context.Context, podCIDRs []netip.Prefix, mtu int,
 	log.Info("plugins are in place", "directory", s.BinDir, "names", s.bundled)
 	if s.unusable != nil && s.Template != nil && !errors.Is(s.unusable, fs.ErrNotExist) {
 		log.Warn("the plugins of the template may be missing", "reason", s.unusable)
+	}
+	if missing := s.missingPlugins(nil); missing != nil { // another installer may still be at work
+		log.Warn("a chained plugin is missing", "reason", missing[0])
 	}
 	if err := s.installLoopback(ctx); err != nil { // other runtimes work without it
 		log.Warn("the plugin loopback is not installed", "reason", err)
@@ -236,18 +249,43 @@ func (s Settings) PluginFindings() reconcile.Findings {
 	return slices.Concat(s.missingPlugins(own), s.foreignFindings(foreign), invalid)
 }
 
-// missingPlugins returns a warning if our part of the conflist lacks executables.
+// missingPlugins returns a warning if our part of the conflist lacks executables. Chain counts even before the
+// conflist has it, so that check and install find a mistyped name.
 func (s Settings) missingPlugins(own []byte) reconcile.Findings {
-	list, err := chain.Parse(own)
-	if err != nil {
-		return nil
+	types := s.chainExecutables()
+	if list, err := chain.Parse(own); err == nil {
+		inList := list.PluginTypes()
+		types = append(inList, slices.DeleteFunc(types, func(t string) bool { return slices.Contains(inList, t) })...)
 	}
 
-	missing := s.missingTypes(list.PluginTypes())
+	missing := append(s.missingTypes(types), s.omittedFromChain()...)
 	if len(missing) == 0 {
 		return nil
 	}
-	return reconcile.Findings{s.pluginMissing(s.Path(), missing, "install the missing plugins in that directory")}
+
+	fix := "install the missing plugins in that directory"
+	for i, p := range s.Chain {
+		if slices.Contains(missing, p.Type) && s.linked()[p.Type] == nil {
+			fix += ", or correct " + ChainField(i, "Type")
+		}
+	}
+	return reconcile.Findings{s.pluginMissing(s.Path(), missing, fix)}
+}
+
+// omittedFromChain returns the chained plugins that another installer has omitted, if the agent sees the runtime's
+// plugins without installing them.
+func (s Settings) omittedFromChain() (omitted []string) {
+	if s.BinDir != "" || len(s.chainEntries) == 0 {
+		return nil
+	}
+
+	dirs := s.pluginDirs()
+	for _, entry := range s.chainEntries {
+		if host.HasPlugin("/", dirs, s.First().Type) && !host.HasPlugin("/", dirs, entry.Type) {
+			omitted = append(omitted, entry.Type)
+		}
+	}
+	return omitted
 }
 
 // missingTypes returns the plugins that are neither in BinDir nor provided by the agent.
@@ -258,9 +296,10 @@ func (s Settings) missingTypes(types []string) []string {
 }
 
 func (s Settings) pluginMissing(file string, missing []string, fix string) reconcile.Finding {
+	dirs := strings.Join(s.pluginDirs(), ",")
 	return reconcile.Finding{
 		Code: codes.PluginMissing, Subject: file, Fix: fix,
-		Message: fmt.Sprintf("no pod can start: %s lacks %s, which %s uses", s.BinDir, strings.Join(missing, ", "), file),
+		Message: fmt.Sprintf("no pod can start: %s lacks %s, which %s uses", dirs, strings.Join(missing, ", "), file),
 	}
 }
 
@@ -326,8 +365,8 @@ func (s Settings) newVersions() *install.Versions {
 	})
 
 	versions.Builtin = cni.Builtin{}
-	for _, name := range s.bundled {
-		if handler := s.handler(name); handler != nil && ours(name) {
+	for name, handler := range s.linked() {
+		if ours(name) {
 			versions.Builtin[name] = handler
 		}
 	}

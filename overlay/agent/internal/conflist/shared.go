@@ -82,7 +82,7 @@ func (s Settings) splitPlugins(wanted, present []byte) (own []json.RawMessage, a
 			seen = append(seen, p.Type)
 		}
 
-		if i == 0 || err != nil || fromTemplate || s.isStandard(p.Type) || isReplaced(p, wanted, present) {
+		if i == 0 || err != nil || fromTemplate || s.isStandard(p.Type) || s.isReplaced(p, wanted, present) {
 			own = append(own, config)
 		} else {
 			appended = append(appended, p)
@@ -92,12 +92,12 @@ func (s Settings) splitPlugins(wanted, present []byte) (own []json.RawMessage, a
 }
 
 // isReplaced reports whether a new plugin of ours takes over the host ports or bandwidth limits of p, which may be a
-// template's entry in a stored conflist that lacks templateKey.
-func isReplaced(p foreignPlugin, wanted, present []byte) bool {
+// template's entry in a stored conflist that lacks templateKey. A plugin of Chain takes nothing over.
+func (s Settings) isReplaced(p foreignPlugin, wanted, present []byte) bool {
 	return slices.ContainsFunc(KeysOf(wanted), func(ours Keys) bool {
 		shares := func(capability string) bool { return ours.Capabilities[capability] && p.Capabilities[capability] }
 		isNew := !slices.ContainsFunc(KeysOf(present), func(k Keys) bool { return k.Type == ours.Type })
-		return isNew && (shares("portMappings") || shares("bandwidth"))
+		return isNew && s.chainIndex(ours.Type) < 0 && (shares("portMappings") || shares("bandwidth"))
 	})
 }
 
