@@ -7,7 +7,7 @@
 package main
 
 import (
-	"github.com/cnikit/cnikit/examples/custom-agent/internal/plugins"
+	"github.com/cnikit/cnikit/examples/bridge-vxlan/plugins"
 	"github.com/cnikit/cnikit/examples/custom-backend/gateways"
 	"github.com/cnikit/cnikit/overlay/agent"
 	"github.com/cnikit/cnikit/overlay/agent/kube"
@@ -16,8 +16,8 @@ import (
 )
 
 const (
-	name   = plugins.Program
-	prefix = "cnikit.io" // for its Node annotations; two networks in one cluster need different prefixes
+	name   = "custom-agent" // keeps the plugins of this network apart from those of others
+	prefix = "cnikit.io"    // for its Node annotations; two networks in one cluster need different prefixes
 )
 
 func main() {
@@ -25,8 +25,9 @@ func main() {
 	agent.Main(agent.Config{
 		Program:     name,
 		Network:     "routed",
-		Backend:     gateways.New(), // all nodes must be on one link
-		Plugins:     plugins.All(),
+		Backend:     gateways.New(),                // all nodes must be on one link
+		Plugins:     plugins.For(name),             // as in cmd/custom-agent-plugins
+		Conflist:    agent.Conflist{Plugin: "ptp"}, // add your own plugins as Chain
 		Executables: agent.Executables{Dir: "/opt/cni/bin"},
 		Features: []agent.Feature{
 			cluster.Feature(),

@@ -7,6 +7,7 @@ import (
 	"os"
 	"path/filepath"
 
+	"github.com/cnikit/cnikit/cni"
 	"github.com/cnikit/cnikit/examples/bridge-vxlan/plugins"
 	"github.com/cnikit/cnikit/overlay/agent"
 	"github.com/cnikit/cnikit/overlay/agent/kube"
@@ -31,6 +32,35 @@ func ExampleMain() {
 		Executables: agent.Executables{Dir: "/opt/cni/bin"},
 		Features:    []agent.Feature{cluster.Feature(), policies.Feature(cluster, policies.Options{})},
 	})
+}
+
+// A program ships the standard plugins under its own name, and chains two more.
+func ExampleChainedPlugin() {
+	audit := cni.Plugin[struct{}]{
+		Type: "my-agent-audit",
+		Add: func(_ context.Context, r *cni.Request[struct{}]) (*cni.Result, error) {
+			r.Log.Info("a pod starts")
+			return r.RequirePrevResult()
+		},
+		Del: cni.NoState[struct{}], Check: cni.NoState[struct{}], GC: cni.NoState[struct{}], Status: cni.Ready[struct{}],
+	}
+
+	const name = "my-agent"
+	config := agent.Config{
+		Program: name,
+		Plugins: plugins.For(name),
+		Conflist: agent.Conflist{Chain: []agent.ChainedPlugin{
+			{Type: name + "-audit", Handler: audit.Handler(), Capabilities: []string{"io.kubernetes.cri.pod-annotations"}},
+			{Type: "tuning", Config: map[string]any{"txQLen": 2000}}, // another program's plugin
+		}},
+		Executables: agent.Executables{Dir: "/opt/cni/bin"},
+	}
+
+	var err error
+	if config.Backend, err = vxlan.New(vxlan.Config{Masqueraded: true}); err != nil {
+		panic(err)
+	}
+	agent.Main(config)
 }
 
 // A feature adds a flag, and a finding that depends on it. A program passes such a configuration to [agent.Main].

@@ -52,10 +52,18 @@ func (o *operator) edit(t *testing.T, file, from, to string) {
 	})
 }
 
+// pluginsWithout returns an expression for the standard plugins except one. Its type needs no import.
+func pluginsWithout(plugin string) string {
+	return `func() (c agent.Config) {
+		c.Plugins = plugins.For(name)
+		delete(c.Plugins, name+"-` + plugin + `")
+		return c
+	}().Plugins`
+}
+
 func TestGeneratedTestsFindMistakes(t *testing.T) {
 	testenv.Soak(t, "generated")
 	testenv.Root(t)
-	const plugins = "internal/plugins/plugins.go"
 	for kind, mistakes := range map[string][]struct{ name, file, from, to string }{
 		"plugin": {
 			{"another type", "main.go", `Type: "mine"`, `Type: "yours"`},
@@ -88,8 +96,9 @@ func TestGeneratedTestsFindMistakes(t *testing.T) {
 		},
 		"network": {
 			{"an agent that does not start", "main.go", "Program:", "MTU: 1, Program:"},
-			{"no notices", plugins, `"-notices"`, `"-notice"`},
-			{"no host ports", plugins, `"-portmap"`, `"-ports"`},
+			{"no notices", "main.go", "plugins.For(name)", pluginsWithout("notices")},
+			{"no host ports", "main.go", "plugins.For(name)", pluginsWithout("portmap")},
+			{"plugins of another name", "cmd/mine-plugins/main.go", `For("mine")`, `For("yours")`},
 			{"no rule for Nodes", "mine.yaml", "[nodes]", "[node]"},
 			{"no host network", "mine.yaml", "hostNetwork: true", ""},
 			{"another directory for plugins", "mine.yaml", "{path: /opt/cni/bin", "{path: /opt/cni"},
@@ -164,12 +173,9 @@ func TestGeneratedNetworkFollowsTheGuides(t *testing.T) {
 	direct := find(t, `(routed\.New.*)`, fileText(t, author.dir, backend))
 
 	t.Run("one more plugin", func(t *testing.T) {
-		code := find(t, "(?s)(func conflist.*?)```", fileText(t, root, "docs/sdk/build-a-node-agent.md"))
-		author.edit(t, "main.go", "Program:", "Conflist: conflist(), Program:")
-		author.edit(t, "main.go", "func main", code+"func main")
-		author.edit(t, "main.go", "import (", `import ("strings"; "github.com/cnikit/cnikit/cni/install"`)
-		author.edit(t, "internal/plugins/plugins.go", "return cni.Builtin{",
-			`return cni.Builtin{Program + "-extra": loopback.Plugin().Handler(),`)
+		author.edit(t, "main.go", `Plugin: "ptp"`,
+			`Plugin: "ptp", Chain: []agent.ChainedPlugin{{Type: name + "-extra", Handler: loopback.Plugin().Handler()}}`)
+		author.edit(t, "main.go", "import (", `import ("github.com/cnikit/cnikit/cni/loopback"`)
 		author.edit(t, "main_linux_test.go", "defer listener.Close()", `defer listener.Close()
 			list, _ := os.ReadFile(two.Path("/etc/cni/net.d/10-mine.conflist"))
 			require.Regexp(t, "(?s)mine-ptp.*mine-notices.*mine-extra.*mine-portmap", string(list))`)
