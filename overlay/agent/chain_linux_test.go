@@ -21,6 +21,7 @@ import (
 	"github.com/cnikit/cnikit/examples/bridge-vxlan/plugins"
 	"github.com/cnikit/cnikit/internal/test/rig"
 	"github.com/cnikit/cnikit/overlay/agent/internal/status"
+	"github.com/cnikit/cnikit/overlay/overlaytest"
 )
 
 const chainProgram = "shop"
@@ -158,6 +159,24 @@ func (n testNode) steps(t *testing.T) string {
 	text, err := os.ReadFile(n.dir + "/steps")
 	require.NoError(t, err)
 	return string(text)
+}
+
+// An init container installs the plugins, and the agent only sees the runtime's directory.
+func TestAChainedPluginThatTheInstallerOmitsIsReported(t *testing.T) {
+	t.Parallel()
+	n := overlaytest.Nodes(t, 1, filepath.Join(linksToSelf(t, chainProgram), chainProgram))[0]
+	check := func() string {
+		out, _ := n.Run("check", "-node=a") // the node has other faults
+		return out
+	}
+	assert.NotContains(t, check(), "shop-recorder", "nothing shows where the plugins are")
+
+	out, err := n.Run("install", "-plugin=ptp")
+	require.NoError(t, err, out)
+	assert.NotContains(t, check(), "shop-recorder")
+
+	require.NoError(t, os.Remove(n.Path("/opt/cni/bin/shop-recorder")))
+	assert.Contains(t, check(), "/opt/cni/bin lacks shop-recorder")
 }
 
 func TestAMistakeInTheChainStopsEachCommandBeforeItWrites(t *testing.T) {
