@@ -1,0 +1,63 @@
+// Command metered-network is a pod network in one executable: a VXLAN agent, an eBPF hook that counts each pod's bytes,
+// and a chained plugin that takes a quota from the pod's annotation. Extensions can add hooks of their own.
+// docs/sdk/build-a-product.md explains it.
+package main
+
+import (
+	"bytes"
+	_ "embed"
+
+	"github.com/cilium/ebpf"
+
+	"github.com/cnikit/cnikit/datapath"
+	"github.com/cnikit/cnikit/examples/bridge-vxlan/plugins"
+	"github.com/cnikit/cnikit/overlay/agent"
+	"github.com/cnikit/cnikit/overlay/agent/extensions"
+	"github.com/cnikit/cnikit/overlay/agent/kube"
+	"github.com/cnikit/cnikit/overlay/agent/policies"
+	"github.com/cnikit/cnikit/overlay/vxlan"
+)
+
+//go:generate sh bpf/build.sh
+//go:embed bpf/meter.o
+var object []byte
+
+const name = "metered"
+
+func main() {
+	code, err := ebpf.LoadCollectionSpecFromReader(bytes.NewReader(object))
+	if err != nil {
+		panic(err)
+	}
+	backend, err := vxlan.New(vxlan.Config{Masqueraded: true})
+	if err != nil {
+		panic(err)
+	}
+
+	hooks := extensions.New(extensions.Options{
+		Source: "directory", // of other processes' hooks
+		Hooks: []datapath.Hook{
+			{Owner: name, Name: "meter", Entrypoint: "from_pod", Kind: datapath.Pre, Collection: code, Program: "meter"},
+			{Owner: name, Name: "meter", Entrypoint: "to_pod", Kind: datapath.Pre, Collection: code, Program: "meter"},
+		},
+	})
+	quota := agent.ChainedPlugin{
+		Type:         name + "-quota",
+		Handler:      quotaPlugin().Handler(),
+		Capabilities: []string{"io.kubernetes.cri.pod-annotations"},
+		Config:       quotaConfig{Map: "/sys/fs/bpf/cnikit-" + name + "/programs/maps/" + name + "/quotas"},
+	}
+
+	cluster := &kube.Cluster{AnnotationPrefix: "example.com"}
+	agent.Main(agent.Config{
+		Program:     name,
+		Network:     name,
+		Backend:     backend,
+		Plugins:     plugins.For(name),
+		Conflist:    agent.Conflist{Chain: []agent.ChainedPlugin{quota}},
+		Executables: agent.Executables{Dir: "/opt/cni/bin"},
+		Features: []agent.Feature{
+			cluster.Feature(), policies.Feature(cluster, policies.Options{}), hooks.Feature(), meterFeature(hooks),
+		},
+	})
+}
