@@ -6,6 +6,7 @@ import (
 	"path/filepath"
 	"strings"
 	"testing"
+	"time"
 
 	"github.com/cilium/ebpf"
 	"github.com/stretchr/testify/assert"
@@ -16,6 +17,7 @@ import (
 	"github.com/cnikit/cnikit/datapath/attach"
 	"github.com/cnikit/cnikit/datapath/extension/extensiontest"
 	"github.com/cnikit/cnikit/internal/codes"
+	"github.com/cnikit/cnikit/internal/test/guest"
 	"github.com/cnikit/cnikit/internal/test/rig"
 	"github.com/cnikit/cnikit/internal/test/testenv"
 	"github.com/cnikit/cnikit/reconcile"
@@ -142,7 +144,7 @@ func TestAnExtensionInTheTestHooksOneNode(t *testing.T) {
 				flags = append(flags, "-extension-link")
 			} else {
 				support, _ := attach.Probe()
-				testenv.Optional(t, "program extensions", "middle-overlay", support.Freplace)
+				testenv.Optional(t, "program extensions", "overlay", support.Freplace)
 			}
 
 			tooLong := n.Path("/run/cnikit/extensions/" + strings.Repeat("m", 40) + "/plugin.sock")
@@ -161,6 +163,17 @@ func TestAnExtensionInTheTestHooksOneNode(t *testing.T) {
 			rig.Await(t, "the next process has the counter", func() bool { return meter.Runs() >= runs })
 		})
 	}
+}
+
+// The machine's kernel may forbid slots.
+func TestSlotsOnANodeInGuests(t *testing.T) {
+	testenv.Soak(t, "overlay")
+	testenv.Guest(t)
+	hookedNodes(t, 1) // the guest cannot compile
+
+	guest.Test(t, "^TestAnExtensionInTheTestHooksOneNode$/slots", guest.Options{
+		Kernel: guest.Usual, Host: true, Memory: 1024, Timeout: 20 * time.Minute,
+	})
 }
 
 func TestTryStartNamesARefusedProgram(t *testing.T) {

@@ -11,6 +11,8 @@ import (
 	"github.com/stretchr/testify/require"
 
 	"github.com/cnikit/cnikit/internal/codes"
+	"github.com/cnikit/cnikit/internal/test/rig"
+	"github.com/cnikit/cnikit/internal/test/testenv"
 	"github.com/cnikit/cnikit/reconcile"
 )
 
@@ -93,4 +95,18 @@ func TestOnlyAFaultWithoutProgressEndsAStart(t *testing.T) {
 func TestTheLastMessageOfAPanicIsItsFirstLines(t *testing.T) {
 	got := lastMessage("started\npanic: no map\n" + strings.Repeat("frame\n", 50))
 	assert.Regexp(t, "^panic: no map\n", got)
+}
+
+func TestAProcessIsBusyWhileItComputes(t *testing.T) {
+	testenv.NetAdmin(t) // for /proc
+	for script, want := range map[string]bool{"while :; do :; done": true, "read line": false} {
+		cmd := exec.CommandContext(t.Context(), "/bin/sh", "-c", script)
+		_, err := cmd.StdinPipe()
+		require.NoError(t, err)
+		require.NoError(t, cmd.Start())
+
+		rig.Await(t, script, func() bool { return isBusy(cmd.Process.Pid) == want })
+		require.NoError(t, cmd.Process.Kill())
+		require.Error(t, cmd.Wait())
+	}
 }
