@@ -19,9 +19,9 @@ import (
 	"github.com/cnikit/cnikit/overlay/policy/guard"
 )
 
-// All returns the plugins of the reference network by type. The IPAM plugin cnikit-ipam is built in; CNI_PATH is searched for other IPAM
-// plugins. If a configuration names the socket of an agent, the plugins can use it: for the MTU, for
-// "notify": "cnikit-notices", and for "ipam": {"remote": true}.
+// All returns the plugins of the reference network by type. The IPAM plugin cnikit-ipam is built in; CNI_PATH is
+// searched for other IPAM plugins. If a configuration names the socket of an agent, the plugins can use it: for the
+// MTU, for "notify": "cnikit-notices", and for "ipam": {"remote": true}.
 func All() cni.Builtin {
 	all := For("cnikit")
 	all[plugin.Type] = ipam()

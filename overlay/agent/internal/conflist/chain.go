@@ -145,7 +145,8 @@ func chainConfig(field string, value any) (ordered.Object, error) {
 // reservedKeyFix says what to do about a key that Config must not have, and returns "" for any other. Case does not
 // matter, because Go's decoder ignores it.
 func reservedKeyFix(key string) string {
-	switch key = strings.ToLower(key); {
+	key = strings.ToLower(key)
+	switch {
 	case key == "type":
 		return "remove the key; the field Type sets it"
 	case key == "capabilities":

@@ -263,13 +263,13 @@ func (s Settings) missingPlugins(own []byte) reconcile.Findings {
 		return nil
 	}
 
-	fix := "install the missing plugins in that directory"
+	fixes := []string{"install the missing plugins in that directory"}
 	for i, p := range s.Chain {
 		if slices.Contains(missing, p.Type) && s.linked()[p.Type] == nil {
-			fix += ", or correct " + ChainField(i, "Type")
+			fixes = append(fixes, "correct "+ChainField(i, "Type"))
 		}
 	}
-	return reconcile.Findings{s.pluginMissing(s.Path(), missing, fix)}
+	return reconcile.Findings{s.pluginMissing(s.Path(), missing, strings.Join(fixes, ", or "))}
 }
 
 // omittedFromChain returns the chained plugins that another installer has omitted, if the agent sees the runtime's
