@@ -19,6 +19,7 @@ import (
 	"github.com/cnikit/cnikit/cni/cnitest"
 	"github.com/cnikit/cnikit/cni/remote/server"
 	"github.com/cnikit/cnikit/examples/bridge-vxlan/plugins"
+	"github.com/cnikit/cnikit/internal/codes"
 	"github.com/cnikit/cnikit/internal/test/rig"
 	"github.com/cnikit/cnikit/overlay/agent/internal/status"
 	"github.com/cnikit/cnikit/overlay/overlaytest"
@@ -174,6 +175,7 @@ func TestAChainedPluginThatTheInstallerOmitsIsReported(t *testing.T) {
 	out, err := n.Run("install", "-plugin=ptp")
 	require.NoError(t, err, out)
 	assert.NotContains(t, check(), "shop-recorder")
+	assert.NotContains(t, check(), codes.UnmarkedLinks, "the standard plugins mark their links under any name")
 
 	require.NoError(t, os.Remove(n.Path("/opt/cni/bin/shop-recorder")))
 	assert.Contains(t, check(), "/opt/cni/bin lacks shop-recorder")

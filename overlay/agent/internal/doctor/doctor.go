@@ -180,7 +180,7 @@ func (d *Doctor) checkLeftovers() {
 func (d *Doctor) checkLinkMarks() {
 	first := d.Files.First()
 	links, _ := host.Links() // the permission check reports the cause
-	if first.Ours() || host.CountPods(d.Files.Network, links) > 0 {
+	if d.Files.IsBridgeOrPTP(first.Type) || host.CountPods(d.Files.Network, links) > 0 {
 		return
 	}
 
