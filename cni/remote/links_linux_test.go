@@ -16,11 +16,13 @@ import (
 	"github.com/cnikit/cnikit/cni/cnitest"
 	"github.com/cnikit/cnikit/cni/remote"
 	"github.com/cnikit/cnikit/cni/remote/server"
+	"github.com/cnikit/cnikit/internal/kernel/nl"
 )
 
 // An indexRig is an agent that notes the link indexes which its functions get. All attachments have the link veth0.
 type indexRig struct {
 	*testing.T
+	conn    *nl.Conn
 	client  remote.Client
 	notices *server.Notices
 	stop    func()
@@ -30,7 +32,11 @@ type indexRig struct {
 }
 
 func newIndexRig(t *testing.T) *indexRig {
-	r := &indexRig{T: t, client: newClient(t)}
+	conn, err := nl.Open()
+	require.NoError(t, err)
+	t.Cleanup(conn.Close)
+
+	r := &indexRig{T: t, conn: conn, client: newClient(t)}
 	note := func(name string) func(context.Context, server.Attachment) error {
 		return func(_ context.Context, a server.Attachment) error {
 			r.mu.Lock()
@@ -55,11 +61,11 @@ func (r *indexRig) start() {
 }
 
 func (r *indexRig) deleteLinks() {
-	links, err := netlink.LinkList()
+	links, err := r.conn.Links()
 	require.NoError(r, err)
 	for _, link := range links {
 		if link.Attrs().Index >= 100 {
-			require.NoError(r, netlink.LinkDel(link))
+			require.NoError(r, r.conn.DelLink(link))
 		}
 	}
 }
@@ -68,9 +74,9 @@ func (r *indexRig) deleteLinks() {
 func (r *indexRig) link(name string, index int, owner string) {
 	r.deleteLinks()
 	link := &netlink.Bridge{LinkAttrs: netlink.LinkAttrs{Name: name, Index: index, TxQLen: -1}}
-	require.NoError(r, netlink.LinkAdd(link))
+	require.NoError(r, r.conn.AddLink(link))
 	if owner != "" {
-		require.NoError(r, netlink.LinkSetAlias(link, "test:pods:"+owner+":eth0"))
+		require.NoError(r, r.conn.SetAlias(link, "test:pods:"+owner+":eth0"))
 	}
 }
 

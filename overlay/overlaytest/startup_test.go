@@ -52,6 +52,7 @@ func TestOnlyAFaultWithoutProgressEndsAStart(t *testing.T) {
 		}
 	}
 	warning := func(int) report { return with(reconcile.Warning, 0) }
+	flapping := func(poll int) report { return with(reconcile.Warning, poll%2) }
 	inherited := func(level reconcile.Level) func(int) report {
 		r := with(level, 0)
 		r.Starting = true
@@ -68,7 +69,7 @@ func TestOnlyAFaultWithoutProgressEndsAStart(t *testing.T) {
 		"a warning":                     {warning, quick, false, stallTime + quick},
 		"a slow machine":                {warning, time.Second, false, stallPolls * time.Second},
 		"a busy agent":                  {warning, quick, true, never},
-		"a warning that comes and goes": {func(i int) report { return with(reconcile.Warning, i%2) }, quick, false, stallTime + 2*quick},
+		"a warning that comes and goes": {flapping, quick, false, stallTime + 2*quick},
 		"ever new states":               {func(i int) report { return with(reconcile.Warning, i/60) }, quick, false, never},
 		"a blocker alone":               {func(int) report { return with(reconcile.Blocker, 0) }, quick, false, never},
 		"an advisory":                   {func(int) report { return with(reconcile.Advisory, 0) }, quick, false, never},

@@ -31,8 +31,8 @@
 //
 // The server needs Linux, and handlers run in the network namespace of the process.
 //
-// The server looks up [Attachment].LinkIndex in that namespace too. Behind a main plugin that sets no owner alias on its
-// links, a record loses its index while another record has the same link name and could mean the same link.
+// The server looks up [Attachment].LinkIndex in that namespace too. Behind a main plugin that sets no owner alias on
+// its links, a record loses its index while another record has the same link name and could mean the same link.
 //
 // Pods that were attached without notices have no record. With an IPAM type other than cnikit-ipam, host-local or
 // static, bridge needs the link up for DHCP, so [Notices].Added is called twice: first without addresses, then with
