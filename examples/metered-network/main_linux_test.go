@@ -19,7 +19,7 @@ import (
 )
 
 func TestQuota(t *testing.T) {
-	cnitest.Need(t, "bpf")
+	cnitest.Need(t, "bpf", "vxlan")
 	nodes := overlaytest.Nodes(t, 2, cnitest.Build(t, "."))
 	flags := []string{"-source=file", "-topology=" + overlaytest.TopologyFile, "-extension-link"}
 	for _, node := range nodes {

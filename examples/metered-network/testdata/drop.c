@@ -1,9 +1,9 @@
-#include <linux/bpf.h>
-#include <linux/pkt_cls.h>
-#include <bpf/bpf_helpers.h>
+// The hook of another process.
 
-SEC("tc")
+struct __sk_buff { unsigned int len; };
+
+__attribute__((section("tc")))
 int drop(struct __sk_buff *skb)
 {
-	return TC_ACT_SHOT;
+	return 2; // TC_ACT_SHOT
 }
