@@ -188,9 +188,15 @@ func (c Container) mount() error {
 		return err
 	}
 
+	// A runtime mounts a new sysfs, which lacks the node's bpffs.
+	if err := keep("/sys", c.Root+"/sys", c.Privileged); err != nil {
+		return err
+	}
+	_ = unix.Unmount(c.Root+"/sys/fs/bpf", unix.MNT_DETACH) // a node in a user namespace has none
+
 	mounts := append([]Mount{
 		{From: "/dev/null", To: "/dev/null"}, {From: "/proc", To: "/proc"},
-		{From: "/proc/sys", To: "/proc/sys", ReadOnly: !c.Privileged}, {From: "/sys", To: "/sys", ReadOnly: !c.Privileged},
+		{From: "/proc/sys", To: "/proc/sys", ReadOnly: !c.Privileged},
 	}, c.Mounts...)
 	slices.SortStableFunc(mounts, func(a, b Mount) int { return cmp.Compare(a.To, b.To) }) // parents first
 	for _, m := range mounts {

@@ -24,7 +24,7 @@ func TestAContainerHasOnlyItsMountsAndCapabilities(t *testing.T) {
 	}
 
 	cmd := exec.CommandContext(t.Context(), "/bin/sh", "-c", `grep CapEff /proc/self/status
-		for path in / /data /usr /run /proc/sys/net/ipv4/ip_forward; do test ! -w $path || echo $path; done`)
+		for path in / /data /usr /run /sys/fs/bpf /proc/sys/net/ipv4/ip_forward; do test ! -w $path || echo $path; done`)
 	var out []byte
 	require.NoError(t, node.Do(func() (err error) {
 		if err = container.Enter(cmd); err == nil {
