@@ -126,6 +126,7 @@ type ChainedPlugin struct {
 	Handler cni.Handler
 
 	// Capabilities are the keys of runtimeConfig that the plugin wants, such as "io.kubernetes.cri.pod-annotations".
+	// Runtimes ignore a key that they don't know, so the agent refuses an obvious misspelling of a well-known one.
 	Capabilities []string
 
 	// Config has the plugin's other keys. It is nil, or marshals to a JSON object without the keys that the agent and

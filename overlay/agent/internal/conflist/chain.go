@@ -109,6 +109,10 @@ func (p ChainedPlugin) entry(i int) (json.RawMessage, error) {
 			return nil, cli.Invalid(ChainField(i, fmt.Sprintf("Capabilities[%d]", n)), name,
 				"is empty, or begins or ends with a space", `use a capability's name, such as "dns", or remove it`)
 		}
+		if meant := misspelledCapability(name); meant != "" {
+			return nil, cli.Invalid(ChainField(i, fmt.Sprintf("Capabilities[%d]", n)), name,
+				"would be ignored by runtimes", "write "+meant)
+		}
 		capabilities = capabilities.With(name, json.RawMessage("true"))
 	}
 	if len(capabilities) > 0 {
@@ -117,6 +121,24 @@ func (p ChainedPlugin) entry(i int) (json.RawMessage, error) {
 
 	config, err := chainConfig(ChainField(i, "Config"), p.Config)
 	return append(entry, config...).Encode(), err
+}
+
+// misspelledCapability returns the well-known capability from which a name differs only in case, punctuation or a
+// final s, or "". Other names may be a runtime's own.
+func misspelledCapability(name string) string {
+	stem := func(name string) string {
+		return strings.TrimSuffix(strings.NewReplacer("-", "", "_", "", ".", "").Replace(strings.ToLower(name)), "s")
+	}
+
+	for _, known := range []string{
+		"io.kubernetes.cri.pod-annotations", "portMappings", "ipRanges", "bandwidth", "infinibandGUID", "deviceID",
+		"cgroupPath",
+	} {
+		if name != known && stem(name) == stem(known) {
+			return known
+		}
+	}
+	return ""
 }
 
 // chainConfig returns the keys in the Config of a chained plugin.

@@ -192,6 +192,10 @@ func TestMistakesInTheChain(t *testing.T) {
 		"Capabilities[1]=": {
 			{Type: "a", Capabilities: []string{"dns", ""}}, {Type: "a", Capabilities: []string{"dns", " mac"}},
 		},
+		"write io.kubernetes.cri.pod-annotations": {
+			{Type: "a", Capabilities: []string{"io.kubernetes.cri.pod-annotation"}},
+			{Type: "a", Capabilities: []string{"io.kubernetes.cri.podAnnotations"}},
+		},
 		"cannot be written as JSON": {{Type: "a", Config: func() {}}, config(`{`)},
 		"is not a JSON object":      {{Type: "a", Config: `{}`}, {Type: "a", Config: []byte(`{}`)}, config(`[]`)},
 		"is a key that the agent or the runtime sets": {
