@@ -21,8 +21,7 @@
 // # Maps
 //
 // All places share each map, except for PROG_ARRAYs and global variables. A hook's map is called "owner/map", and a map
-// of Programs has no owner. [Host.Map] opens a map by that name, and other processes find it at
-// BPFDir/programs/maps/NAME, with ":" for each dot.
+// of Programs has no owner. [Host.Map] opens a map by that name, and other processes find it at [MapPath].
 //
 // The maps keep their entries across restarts and upgrades by the rules of package datapath/attach, whichever hooks
 // come and go, and also if a map moves between Programs and Hooks. A resized map is copied, and loses what the previous
@@ -117,8 +116,9 @@ type Host struct {
 	moved   chan struct{} // the devices may have changed
 	tried   chan struct{} // closed when the first host runs or has failed
 
-	own    ownCode // set by start
-	shared *sharedMaps
+	own        ownCode // set by start
+	shared     *sharedMaps
+	hasFeature atomic.Bool // Feature has been called
 
 	host       atomic.Pointer[extension.Host]        // nil while this node cannot run one
 	registered atomic.Pointer[[]extension.Extension] // the last list of the source; nil: unknown
@@ -146,6 +146,7 @@ func New(o Options) *Host {
 
 // Feature returns the feature of the host.
 func (x *Host) Feature() agent.Feature {
+	x.hasFeature.Store(true)
 	return agent.Feature{
 		Name: "extensions", Title: "Datapath extensions",
 		Flags: cli.Yielding(x.define), Configure: x.configure, Start: x.start, Check: x.check,

@@ -48,7 +48,9 @@ func TestHooksThatCannotWorkAreRefused(t *testing.T) {
 		`Options.Hooks: the hook "acme/a" is a slot`: {Hooks: []datapath.Hook{hook("acme", "a", nil)}},
 		`unknown Entrypoint "from_pods"`:             {Hooks: at("from_pods", hook("acme", "a", one))},
 		`without the program "c"`:                    {Hooks: []datapath.Hook{hook("acme", "c", one)}},
-		"give them one Owner":                        {Hooks: []datapath.Hook{hook("acme", "a", one), hook("other", "b", one)}},
+		"give them one Owner": {
+			Hooks: []datapath.Hook{hook("acme", "a", one), hook("other", "b", one)},
+		},
 		`two collections of the Owner "acme" have a map "state"`: {
 			Hooks: []datapath.Hook{hook("acme", "a", one), hook("acme", "b", code())},
 		},
@@ -75,9 +77,8 @@ func TestMapsOfHooksAreNamedByOwner(t *testing.T) {
 		Contents: []ebpf.MapKV{{Key: uint32(0), Value: "inner"}},
 	}
 	original := acme.Copy()
-	hooks := []datapath.Hook{
-		hook("acme", "a", acme), hook("acme", "b", acme), hook("other", "a", withMaps(collection(ebpf.SchedCLS, "a"), "state")),
-	}
+	other := withMaps(collection(ebpf.SchedCLS, "a"), "state")
+	hooks := []datapath.Hook{hook("acme", "a", acme), hook("acme", "b", acme), hook("other", "a", other)}
 	hooks[1].Entrypoint, hooks[1].SharedMaps = "to_device", []string{"common"}
 
 	x := New(Options{Hooks: hooks, Programs: withMaps(collection(ebpf.SchedCLS, "to_pod"), "common")})

@@ -8,6 +8,7 @@ import (
 	"maps"
 	"net/url"
 	"os"
+	"path"
 	"path/filepath"
 	"slices"
 	"strings"
@@ -87,17 +88,13 @@ func (s *sharedMaps) set(open map[string]*ebpf.Map, refusal error) {
 // loadOptions returns the options with which a load uses the shared maps, if they exist.
 func (s *sharedMaps) loadOptions() attach.LoadOptions {
 	shared := s.loaded()
-	return attach.LoadOptions{Collection: ebpf.CollectionOptions{MapReplacements: shared}, Loader: keepEntries(shared)}
-}
-
-// keepEntries returns a loader that does not write the initial contents to maps that are in use.
-func keepEntries(inUse map[string]*ebpf.Map) func(*ebpf.CollectionSpec, ebpf.CollectionOptions) (*ebpf.Collection, error) {
-	return func(spec *ebpf.CollectionSpec, o ebpf.CollectionOptions) (*ebpf.Collection, error) {
-		for name := range inUse {
-			spec.Maps[name].Contents = nil
+	loader := func(spec *ebpf.CollectionSpec, o ebpf.CollectionOptions) (*ebpf.Collection, error) {
+		for name := range shared {
+			spec.Maps[name].Contents = nil // the library would write them again
 		}
 		return ebpf.NewCollectionWithOptions(spec, o)
 	}
+	return attach.LoadOptions{Collection: ebpf.CollectionOptions{MapReplacements: shared}, Loader: loader}
 }
 
 // Map returns a shared map, which the caller must close. The name is "owner/map" for a hook's map, and the map's key
@@ -110,6 +107,10 @@ func keepEntries(inUse map[string]*ebpf.Map) func(*ebpf.CollectionSpec, ebpf.Col
 func (x *Host) Map(ctx context.Context, name string) (*ebpf.Map, error) {
 	if !x.opts.hasCode() {
 		return nil, fmt.Errorf("open map %q: Options has neither Hooks nor Programs; set the one that has the map", name)
+	}
+
+	if !x.hasFeature.Load() {
+		return nil, fmt.Errorf("open map %q: the agent does not run this host; add Host.Feature to Config.Features", name)
 	}
 
 	select {
@@ -220,7 +221,8 @@ func (x *Host) previousMaps(a *attach.Attachment) map[string]*ebpf.Map {
 func sameLayout(a *attach.Attachment, name string, want *ebpf.MapSpec, m *ebpf.Map) bool {
 	want = want.Copy()
 	want.MaxEntries, want.Contents = m.MaxEntries(), nil
-	plan, err := datapath.NewPlan(&ebpf.CollectionSpec{Maps: map[string]*ebpf.MapSpec{name: want}}, nil, datapath.Options{})
+	spec := &ebpf.CollectionSpec{Maps: map[string]*ebpf.MapSpec{name: want}}
+	plan, err := datapath.NewPlan(spec, nil, datapath.Options{})
 	if err != nil {
 		return false
 	}
@@ -229,6 +231,16 @@ func sameLayout(a *attach.Attachment, name string, want *ebpf.MapSpec, m *ebpf.M
 		Collection: ebpf.CollectionOptions{MapReplacements: map[string]*ebpf.Map{name: m}},
 	})
 	return err == nil && g.Discard() == nil
+}
+
+// MapPath returns the node's path of a shared map's pin, from which another process such as a chained plugin opens it.
+// network is the agent's, and name is as for [Host.Map]. The path is in the default -bpf-dir, or in one that a
+// container reaches through another mount of the node's /sys/fs/bpf.
+//
+// The pin is missing until the agent has loaded its code, and while it refuses a release that would misread the map.
+// A release may replace it, so open it for each use.
+func MapPath(network, name string) string {
+	return path.Join(defaultBPFDir(network), mapsDir, pinName(name))
 }
 
 // pinName returns the path of a map's pin below mapsDir. bpffs refuses dots.
@@ -244,40 +256,40 @@ func pinMaps(dir string, all map[string]*ebpf.Map) error {
 	}
 
 	var others []string
-	err := filepath.WalkDir(dir, func(path string, _ fs.DirEntry, err error) error {
-		if err == nil && wanted[path] == nil {
-			others = append(others, path)
+	err := filepath.WalkDir(dir, func(pin string, _ fs.DirEntry, err error) error {
+		if err == nil && wanted[pin] == nil {
+			others = append(others, pin)
 		}
 		return err
 	})
 	if err != nil && !errors.Is(err, fs.ErrNotExist) {
 		return err
 	}
-	for _, path := range slices.Backward(others) {
-		_ = os.Remove(path) // a directory stays if it has wanted pins
+	for _, pin := range slices.Backward(others) {
+		_ = os.Remove(pin) // a directory stays if it has wanted pins
 	}
 
-	for path, m := range wanted {
-		if err := replacePin(path, m); err != nil {
-			return fmt.Errorf("pin a map at %s: %w", path, err)
+	for pin, m := range wanted {
+		if err := replacePin(pin, m); err != nil {
+			return fmt.Errorf("pin a map at %s: %w", pin, err)
 		}
 	}
 	return nil
 }
 
-func replacePin(path string, m *ebpf.Map) error {
+func replacePin(pin string, m *ebpf.Map) error {
 	clone, err := m.Clone() // Pin would move the handle's earlier pin
 	if err != nil {
 		return err
 	}
 	defer clone.Close() //nolint:errcheck // the pin stays
 
-	if err := os.MkdirAll(filepath.Dir(path), 0o700); err != nil {
+	if err := os.MkdirAll(filepath.Dir(pin), 0o700); err != nil {
 		return err
 	}
-	next := path + "=next" // no result of pinName has this sign
+	next := pin + "=next" // no result of pinName has this sign
 	if err := clone.Pin(next); err != nil {
 		return err
 	}
-	return os.Rename(next, path)
+	return os.Rename(next, pin)
 }

@@ -74,6 +74,15 @@ func TestMapWithoutALoadedCollection(t *testing.T) {
 	require.ErrorContains(t, err, "neither Hooks nor Programs")
 	ctx, cancel := context.WithCancel(t.Context())
 	cancel()
-	_, err = New(Options{Programs: collection(ebpf.XDP, "xdp")}).Map(ctx, "denied")
+	x := New(Options{Programs: collection(ebpf.XDP, "xdp")})
+	_, err = x.Map(ctx, "denied")
+	require.ErrorContains(t, err, "add Host.Feature")
+	x.Feature()
+	_, err = x.Map(ctx, "denied")
 	require.ErrorIs(t, err, context.Canceled)
+}
+
+func TestMapPath(t *testing.T) {
+	require.Equal(t, "/sys/fs/bpf/cnikit-a:b/programs/maps/example:com/quotas", MapPath("a.b", "example.com/quotas"))
+	require.Equal(t, "/sys/fs/bpf/cnikit-net/programs/maps/::/denied%3Dnext", MapPath("net", "../denied=next"))
 }

@@ -197,7 +197,7 @@ func newAdviser(o Options) adviser {
 		advice.GrantMap:      "the agent's entrypoints have no maps to share",
 		advice.MigrateMap:    "run the version of the extension that created the map, or one that converts it",
 		advice.RaiseMapLimit: "raise -extension-map-mib",
-		advice.MigrateOnLoad: "give it a new name in the agent's code, or convert it with Options.Migrate",
+		advice.MigrateOnLoad: "convert it with Options.Migrate, or give it a new name if it may start empty",
 	}
 
 	if o.Programs != nil {
