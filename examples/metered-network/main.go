@@ -15,6 +15,7 @@ import (
 	"github.com/cnikit/cnikit/overlay/agent/extensions"
 	"github.com/cnikit/cnikit/overlay/agent/kube"
 	"github.com/cnikit/cnikit/overlay/agent/policies"
+	"github.com/cnikit/cnikit/overlay/agent/prometheus"
 	"github.com/cnikit/cnikit/overlay/vxlan"
 )
 
@@ -45,10 +46,10 @@ func main() {
 		Type:         name + "-quota",
 		Handler:      quotaPlugin().Handler(),
 		Capabilities: []string{"io.kubernetes.cri.pod-annotations"},
-		Config:       quotaConfig{Map: "/sys/fs/bpf/cnikit-" + name + "/programs/maps/" + name + "/quotas"},
+		Config:       quotaConfig{Map: extensions.MapPath(name, name+"/quotas")},
 	}
 
-	cluster := &kube.Cluster{AnnotationPrefix: "example.com"}
+	cluster := &kube.Cluster{AnnotationPrefix: "example.com", AgentSelector: "app.kubernetes.io/name=" + name}
 	agent.Main(agent.Config{
 		Program:     name,
 		Network:     name,
@@ -57,7 +58,8 @@ func main() {
 		Conflist:    agent.Conflist{Chain: []agent.ChainedPlugin{quota}},
 		Executables: agent.Executables{Dir: "/opt/cni/bin"},
 		Features: []agent.Feature{
-			cluster.Feature(), policies.Feature(cluster, policies.Options{}), hooks.Feature(), meterFeature(hooks),
+			cluster.Feature(), policies.Feature(cluster, policies.Options{}), prometheus.Feature(),
+			hooks.Feature(), meterFeature(hooks),
 		},
 	})
 }

@@ -3,6 +3,7 @@ package e2e
 import (
 	"os"
 	"path/filepath"
+	"regexp"
 	"strings"
 	"testing"
 	"time"
@@ -195,4 +196,32 @@ func TestGeneratedNetworkFollowsTheGuides(t *testing.T) {
 		author.edit(t, backend, "overlay/routed", "overlay/vxlan")
 		author.shell(t, goTest)
 	})
+}
+
+func TestGeneratedNetworkTakesAProduct(t *testing.T) {
+	testenv.Soak(t, "generated")
+	testenv.BPF(t)
+	const generate = "go run github.com/cnikit/cnikit/examples/cnikit-init@main network example.com/acme/metered ../project"
+	guide := fileText(t, root, "docs/sdk/build-a-product.md")
+	steps := find(t, "(?s)## Deploy it\n.*?```sh\n"+regexp.QuoteMeta(generate)+"\n(.*?)```", guide)
+
+	dir := t.TempDir()
+	vars := map[string]string{"DIR": dir, "CGO_ENABLED": "0", "CNIKIT_SCALE": ""}
+	author := &operator{dir: root, tools: t.TempDir(), vars: vars}
+	author.shell(t, `go run ./examples/cnikit-init network example.com/acme/metered "$DIR/project"
+		cp -r examples/metered-network "$DIR/metered" && cd "$DIR/metered"
+		`+steps)
+	author.dir = filepath.Join(dir, "project")
+
+	author.edit(t, "metered.yaml", "- NET_RAW", "- SYS_ADMIN\n                - NET_RAW")
+	author.edit(t, "metered.yaml", "args: [run, ", "args: [run, -extension-link, ")
+	out, err := author.execute(t, "go test -failfast .")
+	require.Error(t, err, "the container lacks the node's bpffs")
+	require.Contains(t, out, "not in a bpf file system")
+
+	row := func(to string) string { return find(t, "\\| `(.*)` \\| "+to+" \\|", guide) }
+	author.edit(t, "metered.yaml", "volumes:\n", "volumes:\n        - "+row("the volumes")+"\n")
+	author.edit(t, "metered.yaml", "volumeMounts:\n", "volumeMounts:\n            - "+row("the mounts")+"\n")
+	author.edit(t, "metered.yaml", "args: [run, ", "args: [run, "+row("the arguments")+", ")
+	author.shell(t, goTest)
 }
