@@ -201,9 +201,9 @@ func TestGeneratedNetworkFollowsTheGuides(t *testing.T) {
 func TestGeneratedNetworkTakesAProduct(t *testing.T) {
 	testenv.Soak(t, "generated")
 	testenv.BPF(t)
-	const generate = "go run github.com/cnikit/cnikit/examples/cnikit-init@main network example.com/acme/metered ../project"
+	const generate = "cnikit-init@main network example.com/acme/metered ../project"
 	guide := fileText(t, root, "docs/sdk/build-a-product.md")
-	steps := find(t, "(?s)## Deploy it\n.*?```sh\n"+regexp.QuoteMeta(generate)+"\n(.*?)```", guide)
+	steps := find(t, "(?s)## Deploy it\n.*?"+regexp.QuoteMeta(generate)+"\n(.*?)```", guide)
 
 	dir := t.TempDir()
 	vars := map[string]string{"DIR": dir, "CGO_ENABLED": "0", "CNIKIT_SCALE": ""}
