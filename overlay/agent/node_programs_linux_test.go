@@ -89,15 +89,18 @@ func TestOwnProgramsAreUpgradedWithoutAGap(t *testing.T) {
 	stop()
 	require.Zero(t, (<-leaked).Back)
 
-	const initialEntry = "/denied/0"
-	f.awaitPage(t, initialEntry+"?delete", "key does not exist")
+	tables, err := ebpf.LoadPinnedMap(f.root+"/programs/maps/tables", nil)
+	require.NoError(t, err)
+	defer func() { require.NoError(t, tables.Close()) }()
+	require.NoError(t, tables.Delete(uint32(0)))
+
 	late := f.addPod(t, "late")
 	f.awaitPage(t, fmt.Sprint("/denied/", f.linkIndex(t, netif.HostName("late", "eth0")), "?add"), "error=<nil>")
 	late.requireCutOff(t, f.web.ips[0], "a new pod has the same map")
 
 	require.NoError(t, os.RemoveAll(f.root+"/programs"))
 	f.awaitOutput(t, "find "+f.root+" -path */programs/*-active -maxdepth 2", "-active", 1)
-	f.awaitPage(t, initialEntry, "key does not exist")
+	require.ErrorIs(t, tables.Delete(uint32(0)), ebpf.ErrKeyNotExist, "no load has restored the initial entry")
 	f.replaceAgent(t, "-extensions=", "-release=second")
 	f.awaitPage(t, f.counter, "first=true second=true")
 

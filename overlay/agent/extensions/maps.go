@@ -90,7 +90,7 @@ func (s *sharedMaps) loadOptions() attach.LoadOptions {
 	shared := s.loaded()
 	loader := func(spec *ebpf.CollectionSpec, o ebpf.CollectionOptions) (*ebpf.Collection, error) {
 		for name := range shared {
-			spec.Maps[name].Contents = nil // the library would write them again
+			spec.Maps[name].Contents = nil // the library would write those of a map of maps again
 		}
 		return ebpf.NewCollectionWithOptions(spec, o)
 	}

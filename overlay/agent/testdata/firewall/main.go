@@ -105,7 +105,6 @@ func widen(from, to *ebpf.Map) error {
 func programs(release string) ebpf.CollectionSpec {
 	const ifindex, next, shot = 40, -1, 2
 	counters := &ebpf.MapSpec{Type: ebpf.Hash, KeySize: 4, ValueSize: 8, MaxEntries: 16, Pinning: ebpf.PinByName}
-	counters.Contents = []ebpf.MapKV{{Key: uint32(0), Value: uint64(0)}}
 	amount, check := int32(1), asm.JEq.Imm(asm.R0, 0, "pass")
 	switch release {
 	case "second":
@@ -113,7 +112,7 @@ func programs(release string) ebpf.CollectionSpec {
 	case "unsafe":
 		check = asm.JEq.Imm(asm.R6, 0, "pass")
 	case "incompatible", "migrated":
-		counters.ValueSize, counters.Contents = 16, nil
+		counters.ValueSize = 16
 	}
 	program := func(code ...asm.Instruction) *ebpf.ProgramSpec {
 		return &ebpf.ProgramSpec{Name: "any", Type: ebpf.SchedCLS, License: "GPL", Instructions: code}
@@ -141,6 +140,11 @@ func programs(release string) ebpf.CollectionSpec {
 			),
 			"filter": filter(ifindex, shot, next),
 		},
+	}
+	spec.Maps["table"] = &ebpf.MapSpec{Type: ebpf.Array, KeySize: 4, ValueSize: 4, MaxEntries: 1}
+	spec.Maps["tables"] = &ebpf.MapSpec{
+		Type: ebpf.HashOfMaps, KeySize: 4, ValueSize: 4, MaxEntries: 1, InnerMap: spec.Maps["table"].Copy(),
+		Contents: []ebpf.MapKV{{Key: uint32(0), Value: "table"}},
 	}
 	if release == "underlay" {
 		const ingressIfindex, drop, pass = 12, 1, 2
