@@ -77,11 +77,19 @@ func (r nodeRelay) Check(ctx context.Context, request *wire.CheckRequest) (*wire
 }
 
 func (r nodeRelay) Instrument(ctx context.Context, request *wire.InstrumentRequest) (*wire.InstrumentResponse, error) {
+	r.translate(request)
+	response := &wire.InstrumentResponse{}
+	return response, r.forward(ctx, wire.Instrument, request, response)
+}
+
+// translate replaces the node's paths in a request.
+func (r nodeRelay) translate(request *wire.InstrumentRequest) {
 	paths := []*string{&request.Pins, &request.MapDir}
 	for _, slot := range request.Hooks {
 		paths = append(paths, &slot.PinPath, &slot.AttachTarget.PinPath)
 	}
-	for _, objects := range []map[string]*wire.Object{request.ObjectMaps, request.Collection.GetMaps()} {
+	maps := []map[string]*wire.Object{request.ObjectMaps, request.PreviousMaps, request.Collection.GetMaps()}
+	for _, objects := range maps {
 		for _, object := range objects {
 			paths = append(paths, &object.PinPath)
 		}
@@ -92,9 +100,6 @@ func (r nodeRelay) Instrument(ctx context.Context, request *wire.InstrumentReque
 			*path = r.root + *path
 		}
 	}
-
-	response := &wire.InstrumentResponse{}
-	return response, r.forward(ctx, wire.Instrument, request, response)
 }
 
 // forward makes a call with the metadata of the incoming one, and passes its trailer back.
