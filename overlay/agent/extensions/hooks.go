@@ -15,6 +15,10 @@ import (
 
 // prepareHooks adds [Options].Hooks to x.own.
 func (x *Host) prepareHooks() error {
+	if len(x.opts.Hooks) == 0 {
+		return nil
+	}
+
 	var collections []*ebpf.CollectionSpec
 	users := map[*ebpf.CollectionSpec][]datapath.Hook{}
 	for _, h := range x.opts.Hooks {

@@ -84,6 +84,7 @@ func TestMapsOfHooksAreNamedByOwner(t *testing.T) {
 	x := New(Options{Hooks: hooks, Programs: withMaps(collection(ebpf.SchedCLS, "to_pod"), "common")})
 	require.NoError(t, x.prepareCode())
 	require.Equal(t, []string{"acme/inner", "acme/outer", "acme/state", "common", "other/state"}, x.own.mapNames())
+	require.Equal(t, ebpf.PinNone, x.own.spec.Maps["acme/state"].Pinning, "the agent pins it elsewhere")
 	require.Equal(t, "acme/inner", x.own.spec.Maps["acme/outer"].Contents[0].Value)
 	require.Equal(t, []extension.Kind{extension.Pod, extension.Device}, x.places())
 	require.Equal(t, original.Programs["a"].Instructions, acme.Programs["a"].Instructions, "the caller's code")
