@@ -8,6 +8,7 @@ import (
 	"testing"
 	"time"
 
+	"github.com/cilium/ebpf"
 	"github.com/stretchr/testify/require"
 
 	"github.com/cnikit/cnikit/cni/cnitest"
@@ -15,6 +16,7 @@ import (
 	"github.com/cnikit/cnikit/datapath/datapathtest"
 	"github.com/cnikit/cnikit/datapath/extension"
 	"github.com/cnikit/cnikit/datapath/extension/extensiontest"
+	"github.com/cnikit/cnikit/overlay/agent/extensions"
 	"github.com/cnikit/cnikit/overlay/overlaytest"
 )
 
@@ -49,6 +51,10 @@ func TestQuota(t *testing.T) {
 	require.Regexp(t, `shop/limited +(1[89]\d\d\d|20000)\n`, status)
 
 	limited.Delete()
+	quotas, err := ebpf.LoadPinnedMap(nodes[0].Path(extensions.MapPath(name, name+"/quotas")), nil)
+	require.NoError(t, err)
+	defer quotas.Close()
+	require.ErrorIs(t, quotas.NextKey(nil, new(uint32)), ebpf.ErrKeyNotExist, "the quota goes with its pod")
 	nodes[0].AddPod("shop/limited").Reach(server)
 
 	// Another process hooks the pods, too.
