@@ -316,7 +316,7 @@ func TestPortToRouted(t *testing.T) {
 	lossless := []func(){echoAt(n, n.Host, p.exit.Host, outside), echo(n, f.nodes[0])}
 	releases[1].stop()
 	n.Sysctl("net/ipv6/conf/"+exitDevice+"/accept_dad", "1") // as on a real node
-	n.Run(restoreMasks(t))
+	n.Exec(restoreMasks(t), "sh", "-e")
 	assert.NotContains(t, n.IP("address show dev "+exitDevice+" scope global"), "tentative")
 
 	p.startOld(n, f.nodes)
@@ -331,14 +331,14 @@ func TestPortToRouted(t *testing.T) {
 	assert.Contains(t, n.Run("ip -6 route show dev "+exitDevice), "fd00:77::/64")
 }
 
-// restoreMasks returns the first commands of the guide's rollback, which are those for node2.
+// restoreMasks returns the first script of the guide's rollback, which is that for node2.
 func restoreMasks(t *testing.T) string {
 	guide, err := os.ReadFile("../../docs/sdk/port-a-network.md")
 	require.NoError(t, err)
 
 	block := regexp.MustCompile("(?s)## Roll back.*?```sh\n(.*?)```").FindSubmatch(guide)
 	require.NotNil(t, block)
-	return strings.Join(regexp.MustCompile("ip .*").FindAllString(string(block[1]), -1), "; ")
+	return string(block[1])
 }
 
 func tunnelIPsOf(n *node) []netip.Prefix {
