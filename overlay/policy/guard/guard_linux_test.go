@@ -8,6 +8,7 @@ import (
 	"net/netip"
 	"slices"
 	"strings"
+	"sync"
 	"testing"
 	"time"
 
@@ -125,8 +126,13 @@ func newFixture(t *testing.T, bridged bool) *fixture {
 	return r
 }
 
+// withHeader puts the broadcast address and the pod's MAC address before a frame.
+func withHeader(f frame) []byte {
+	return slices.Concat([]byte{255, 255, 255, 255, 255, 255, 2, 0, 0, 0, 0, 2}, f)
+}
+
 func (r *fixture) send(f frame) {
-	_, err := unix.Write(r.pod, slices.Concat([]byte{255, 255, 255, 255, 255, 255, 2, 0, 0, 0, 0, 2}, f))
+	_, err := unix.Write(r.pod, withHeader(f))
 	rig.Must(r, err)
 }
 
@@ -247,18 +253,25 @@ func (r *fixture) forgetSpoofing() {
 	r.nft("", "flush", "set", family, r.Table(), "spoofing")
 }
 
-// refused returns the packets that have reached the verdict for refused packets.
-func (r *fixture) refused() (packets uint64) {
+func (r *fixture) withTable(do func(*nft.Conn) error) {
 	family := byte(unix.NFPROTO_INET)
 	if r.link.Bridged {
 		family = unix.NFPROTO_BRIDGE
 	}
+
 	r.node.In(func() error {
 		conn, err := nft.Open(nil, family, r.Table())
 		if err != nil {
 			return err
 		}
 		defer conn.Close()
+		return do(conn)
+	})
+}
+
+// refused returns the packets that have reached the verdict for refused packets.
+func (r *fixture) refused() (packets uint64) {
+	r.withTable(func(conn *nft.Conn) error {
 		rules, err := conn.Rules("")
 		for _, rule := range rules {
 			if !rule.JumpsTo("reported") {
@@ -314,6 +327,69 @@ func TestSpoofingNamesTheLinkButIgnoresNoise(t *testing.T) {
 			r.forgetSpoofing()
 			require.Empty(r, r.spoofing(), what)
 		}
+	})
+}
+
+// flood sends a frame without a pause, until stop is called.
+func (r *fixture) flood(f frame) (stop func()) {
+	ctx, cancel := context.WithCancel(r.Context())
+	var sending sync.WaitGroup
+	sending.Go(func() {
+		for whole := withHeader(f); ctx.Err() == nil; {
+			_, _ = unix.Write(r.pod, whole) // a full queue refuses some
+		}
+	})
+
+	return func() {
+		cancel()
+		sending.Wait()
+	}
+}
+
+// toggle releases all links and restricts them again, many times. It commits what Keep would, but much faster.
+func (r *fixture) toggle() {
+	r.withTable(func(conn *nft.Conn) error {
+		release, restrict := conn.Batch(), conn.Batch()
+		for _, set := range []string{"ports", "sources4", "sources6", "targets6"} {
+			elements, err := conn.Elements(set)
+			if err != nil {
+				return err
+			}
+			for _, e := range elements {
+				release.DeleteElements(set, nft.Element{Key: e.Key})
+				restrict.AddElements(set, nft.Element{Key: e.Key})
+			}
+		}
+
+		for _, change := range slices.Repeat([]*nft.Batch{release, restrict}, 300) {
+			if err := change.Commit(); err != nil {
+				return err
+			}
+			time.Sleep(time.Millisecond) // the rules allow for one commit during a packet's pass
+		}
+		return nil
+	})
+}
+
+// The first policy of a cluster restricts pods that are already sending, and a namespace of routers releases them.
+func TestOwnPacketsPassWhileTheRestrictionChanges(t *testing.T) {
+	forEachKind(t, func(r *fixture) {
+		frames := map[string]frame{"IPv4": ipv4(own4), "IPv6": data6(own6)}
+		if r.link.Bridged {
+			frames["ARP"], frames["advertisement"] = arp(own4), icmp(own6, 136, own6)
+		}
+		r.keep(r.link)
+		r.requireRestricted()
+		r.forgetSpoofing()
+
+		for what, f := range frames {
+			before := r.refused()
+			stop := r.flood(f)
+			r.toggle()
+			stop()
+			assert.Zero(r, r.refused()-before, what)
+		}
+		assert.Empty(r, r.spoofing())
 	})
 }
 

@@ -74,6 +74,9 @@ func newTable(conn *nft.Conn, bridged, audit bool) *table {
 
 // addRules declares the anti-spoofing chains. They pass a restricted link's packets from its own IPs, and what ARP and
 // neighbor discovery need, and drop the rest. With audit, they count instead of dropping.
+//
+// A commit changes the sets even for a packet that is already in the hook. The packet could find its link in one state
+// and miss its IP in the other, so each refusal follows a second lookup in the set that came first.
 func (t *table) addRules(audit bool) {
 	const port = nft.InLink
 	pass, refuse := nft.Accept(), nft.Drop()
@@ -81,8 +84,10 @@ func (t *table) addRules(audit bool) {
 		refuse = slices.Concat(nft.Counter(), pass)
 	}
 
-	// These are separate rules, because a rule stops early if the set is full.
 	reported := t.Chain("reported", nft.Hook{})
+	reported.Rule("released meanwhile", nft.NotIn(portSet, port), pass)
+
+	// These are separate rules, because a rule stops early if the set is full.
 	reported.Rule("record the interface", nft.Remember(spoofingSet, port))
 	reported.Rule("refused", refuse)
 	report := slices.Concat(nft.Counter(), nft.Goto(reported.Name))
@@ -139,6 +144,9 @@ func (t *table) addRules(audit bool) {
 		c.Rule("the node's own IPv6 multicast", multicast, nft.IsNot(nft.NextHop6, make([]byte, 16)...), pass)
 	}
 
+	if t.bridged {
+		c.Rule("restricted meanwhile", only4, nft.In(sourceSet4, port, nft.Source4), pass)
+	}
 	c.Rule("other IPv4 addresses", only4, nft.IsNot(nft.Source4, 0, 0, 0, 0), report)
 	c.Rule("other IPv6 addresses", only6, nft.IsNot(nft.Source6, make([]byte, 16)...), report)
 	if t.bridged {
