@@ -477,7 +477,8 @@ func (n *node) saveRuleset() string {
 
 // isProtected reports whether the kernel shows all protections for these pods.
 func (n *node) isProtected(pods ...*pod) bool {
-	ports, _ := exec.CommandContext(n.t.Context(), "nft", "list set "+neighborsTable+" ports").Output()
+	nft := testenv.Tool(n.t, "nft")
+	ports, _ := exec.CommandContext(n.t.Context(), nft, "list set "+neighborsTable+" ports").Output()
 	entries := n.run("bridge", "fdb", "show")
 	return !slices.ContainsFunc(pods, func(p *pod) bool {
 		link := n.run("ip", "-d", "link", "show", p.port)
