@@ -9,3 +9,12 @@ import (
 func (k *Keeper) UseFamily(family byte) {
 	k.neighbors.table = nft.NewKeeper("", family, neighbor.TableName(k.config.Network))
 }
+
+// HasPortRules reports whether the table has exactly the keeper's rules.
+func (k *Keeper) HasPortRules() (inForce bool) {
+	_ = k.neighbors.table.Do(func(conn *nft.Conn) (err error) { // an error counts as no
+		inForce, err = neighbor.NewTable(conn, k.neighbors.addrs.Load().ranges()).InForce()
+		return err
+	})
+	return inForce
+}

@@ -407,6 +407,8 @@ func TestTheProtectionIsRepaired(t *testing.T) {
 		} {
 			t.Log(name)
 			damage()
+			// A look at a new port may restore its elements before the next poll finds the changed rules.
+			rig.Await(t, "the rules are back", n.keeper.HasPortRules)
 			rig.Await(t, "the ports are protected again", func() bool { return n.isProtected(thief, victim, client) })
 			n.settle()
 			n.requireProtected(thief, victim, client)
