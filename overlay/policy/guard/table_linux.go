@@ -76,7 +76,7 @@ func newTable(conn *nft.Conn, bridged, audit bool) *table {
 // neighbor discovery need, and drop the rest. With audit, they count instead of dropping.
 //
 // A commit changes the sets even for a packet that is already in the hook. The packet could find its link in one state
-// and miss its IP in the other, so each refusal follows a second lookup in the set that came first.
+// and miss its IP in the other, so the rules repeat the first of these lookups before they report it.
 func (t *table) addRules(audit bool) {
 	const port = nft.InLink
 	pass, refuse := nft.Accept(), nft.Drop()
