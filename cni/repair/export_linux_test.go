@@ -5,6 +5,9 @@ import (
 	"github.com/cnikit/cnikit/internal/kernel/nft"
 )
 
+// RecheckAfter is the time after which the keeper reads its table again, even if it has noticed no change.
+const RecheckAfter = recheckAfter
+
 // UseFamily makes the keeper write its table in another family of nftables.
 func (k *Keeper) UseFamily(family byte) {
 	k.neighbors.table = nft.NewKeeper("", family, neighbor.TableName(k.config.Network))

@@ -9,6 +9,7 @@ import (
 	"slices"
 	"strings"
 	"testing"
+	"time"
 
 	"github.com/stretchr/testify/assert"
 	"github.com/stretchr/testify/require"
@@ -408,7 +409,7 @@ func TestTheProtectionIsRepaired(t *testing.T) {
 			t.Log(name)
 			damage()
 			// A look at a new port may restore its elements before the next poll finds the changed rules.
-			rig.Await(t, "the rules are back", n.keeper.HasPortRules)
+			require.Eventually(t, n.keeper.HasPortRules, repair.RecheckAfter/2, 10*time.Millisecond, "the rules are back")
 			rig.Await(t, "the ports are protected again", func() bool { return n.isProtected(thief, victim, client) })
 			n.settle()
 			n.requireProtected(thief, victim, client)
