@@ -154,6 +154,18 @@ func (s Set) equal(o Set) bool {
 	return s.Type == o.Type && (shared || slices.Equal(s.Keys, o.Keys)) && maps.Equal(s.Comments, o.Comments)
 }
 
+// changesComment reports whether a key of s has another comment in next. New and removed keys don't count, because a
+// commit that only adds is much faster: after any deletion, closing a socket waits for an RCU grace period.
+func (s Set) changesComment(next Set) bool {
+	return slices.ContainsFunc(s.Keys, func(k Key) bool {
+		if s.Comments[k.Bytes] == next.Comments[k.Bytes] {
+			return false
+		}
+		_, stays := slices.BinarySearchFunc(next.Keys, k, Key.Compare)
+		return stays
+	})
+}
+
 // A SetType is the declaration of a set.
 type SetType struct {
 	// Ranges is the interval flag. A range of one field is two elements, its start and the key after its end; a range

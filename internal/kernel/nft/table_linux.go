@@ -202,7 +202,7 @@ func (b *Batch) fill(from, to Table) {
 		}
 
 		// The ends of a range cannot change separately, nor can a comment.
-		if len(have.Keys) > 0 && (want.Type.Ranges || !maps.Equal(have.Comments, want.Comments)) {
+		if len(have.Keys) > 0 && (want.Type.Ranges || have.changesComment(want)) {
 			b.FlushSet(name)
 			have.Keys = nil
 		}

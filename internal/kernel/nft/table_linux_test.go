@@ -64,3 +64,32 @@ func TestNewRangesAreCommittedBeforeTheirRules(t *testing.T) {
 	require.NoError(t, w.writer.Repair(w.content, dropping("ranges")))
 	requireContent(dropping("ranges"))
 }
+
+func TestOnlyAChangedCommentRewritesASet(t *testing.T) {
+	w := newWatched(t, 0).writer
+	keys := addresses(4).Keys
+	withComments := func(comments ...string) Table { // an empty comment leaves its key out
+		set := Set{Type: addresses(0).Type, Comments: map[string]string{}}
+		for i, comment := range comments {
+			if comment != "" {
+				set.Keys = append(set.Keys, keys[i])
+				set.Comments[keys[i].Bytes] = comment
+			}
+		}
+		return Table{Active: true, Sets: map[string]Set{"set": set}}
+	}
+	requireContent := func(want Table) {
+		t.Helper()
+		have, err := w.Read()
+		require.NoError(t, err)
+		require.True(t, have.Equal(want), "%+v", have)
+	}
+
+	// The updates don't know of the last key, so only a rewrite removes it.
+	require.NoError(t, w.Update(Table{}, withComments("a", "b", "", "unknown")))
+	require.NoError(t, w.Update(withComments("a", "b"), withComments("a", "", "c")))
+	requireContent(withComments("a", "", "c", "unknown"))
+
+	require.NoError(t, w.Update(withComments("a", "", "c"), withComments("changed", "", "c")))
+	requireContent(withComments("changed", "", "c"))
+}
