@@ -108,7 +108,7 @@ func (k *kernel) Apply(ctx context.Context, _ string, want layout, observed *lay
 	k.report(layout{revision: have.revision, bypassed: have.bypassed}, nil) // the content is unknown during the write
 
 	err := k.withTable(func(w *nft.Conn) error {
-		// Searching conntrack takes longer than all the rest, and the new pod waits for both.
+		// Searching conntrack can take longer than all the rest, and the new pod waits for both.
 		defer k.startFlush(want.reusedIPs.after(k.epoch))()
 
 		var portsErr, bridgeErr error
@@ -194,7 +194,7 @@ func flushConntrack(reused epochs) error {
 	for a := range reused {
 		filters = append(filters, conntrack.Filter{Src: a})
 	}
-	return conntrack.Delete(nil, func(f conntrack.Flow) bool { return reused.has(f.From) }, filters...)
+	return conntrack.Flush(nil, filters...)
 }
 
 // CheckKernel returns an error if the kernel refuses the rules of a sample cluster. It does not change anything,

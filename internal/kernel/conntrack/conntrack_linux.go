@@ -56,6 +56,13 @@ const (
 // If there are filters, each unwanted flow must match one of them. They only save time: unwanted may see other flows
 // too, and a flow twice.
 func Delete(ns *netns.NS, unwanted func(Flow) bool, filters ...Filter) error {
+	return withEntries(ns, func(socket nlmsg.Netfilter, count int) error {
+		return deleteByDump(socket, count, unwanted, filters)
+	})
+}
+
+// withEntries calls do unless ns is known to have no entries. count is their number, or 0 if that is unknown.
+func withEntries(ns *netns.NS, do func(socket nlmsg.Netfilter, count int) error) error {
 	socket, err := nlmsg.OpenNetfilter(ns)
 	if err != nil {
 		return fmt.Errorf("read connection tracking: %w", err)
@@ -66,7 +73,10 @@ func Delete(ns *netns.NS, unwanted func(Flow) bool, filters ...Filter) error {
 	if known && count == 0 {
 		return nil
 	}
+	return do(socket, count)
+}
 
+func deleteByDump(socket nlmsg.Netfilter, count int, unwanted func(Flow) bool, filters []Filter) error {
 	var entries []nlmsg.Object
 	check := func(entry nlmsg.Object) {
 		if unwanted(flowOf(entry.Attrs)) {
@@ -83,7 +93,7 @@ func Delete(ns *netns.NS, unwanted func(Flow) bool, filters ...Filter) error {
 
 	var errs []error
 	for _, entry := range entries {
-		if _, err := socket.List(conntrackDelete, unix.NLM_F_ACK, entry); err != nil && !errors.Is(err, unix.ENOENT) {
+		if err := send(socket, conntrackDelete, 0, entry); err != nil && !errors.Is(err, unix.ENOENT) {
 			errs = append(errs, fmt.Errorf("delete from connection tracking: %w", err))
 		}
 	}
@@ -99,14 +109,14 @@ func countEntries(socket nlmsg.Netfilter) (count int, known bool) {
 	return int(got[0].Get(ctaEntries).Number()), true
 }
 
-// A dumper is a [nlmsg.Netfilter]; tests imitate other kernels.
-type dumper interface {
+// A scanner is a [nlmsg.Netfilter]; tests imitate other kernels.
+type scanner interface {
 	Scan(kind, flags uint16, request nlmsg.Object, take func(nlmsg.Object)) error
 }
 
 // scanFiltered passes at least the entries that match a filter to take, and reports whether it could. Two kernel bugs
 // make a filter miss entries without an error. Their fixes are backported, so we probe instead of comparing versions.
-func scanFiltered(socket dumper, filters []Filter, take func(nlmsg.Object)) bool {
+func scanFiltered(socket scanner, filters []Filter, take func(nlmsg.Object)) bool {
 	dump := func(request nlmsg.Object, take func(nlmsg.Object)) bool {
 		return socket.Scan(conntrackGet, unix.NLM_F_DUMP, request, take) == nil
 	}
@@ -138,7 +148,7 @@ func scanFiltered(socket dumper, filters []Filter, take func(nlmsg.Object)) bool
 	return true
 }
 
-// request returns the body of a dump request.
+// request returns the body of a request that dumps or flushes the matching entries.
 func (f Filter) request() nlmsg.Object {
 	family, source := byte(unix.AF_INET), uint16(ctaSource4)
 	if f.Src.Is6() {
@@ -157,8 +167,12 @@ func (f Filter) request() nlmsg.Object {
 	if f.Reply {
 		direction = ctaTupleReply
 	}
-	filter := nlmsg.Nest(ctaFilter, nlmsg.Bytes(direction, binary.NativeEndian.AppendUint32(nil, fields)))
-	return nlmsg.Object{Family: family, Attrs: append(nlmsg.Nest(direction, tuple), filter...)}
+	return nlmsg.Object{Family: family, Attrs: append(nlmsg.Nest(direction, tuple), filterBy(direction, fields)...)}
+}
+
+// filterBy returns the attribute that makes these fields of a request's tuple a filter.
+func filterBy(direction uint16, fields uint32) []byte {
+	return nlmsg.Nest(ctaFilter, nlmsg.Bytes(direction, binary.NativeEndian.AppendUint32(nil, fields)))
 }
 
 // identity returns a copy of the attributes that select an entry.

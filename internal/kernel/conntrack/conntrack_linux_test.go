@@ -17,40 +17,37 @@ import (
 
 // udpEntry returns an entry without NAT.
 func udpEntry(from, to netip.AddrPort, zone uint16) nlmsg.Object {
-	family, source := byte(unix.AF_INET), uint16(ctaSource4)
+	family := byte(unix.AF_INET)
 	if from.Addr().Is6() {
-		family, source = unix.AF_INET6, ctaSource6
+		family = unix.AF_INET6
 	}
 
-	short := func(kind, value uint16) []byte { return nlmsg.Bytes(kind, binary.BigEndian.AppendUint16(nil, value)) }
-	tuple := func(kind uint16, src, dst netip.AddrPort) []byte {
-		return nlmsg.Nest(kind,
-			nlmsg.Nest(ctaTupleIP, nlmsg.Bytes(source, src.Addr().AsSlice()), nlmsg.Bytes(source+1, dst.Addr().AsSlice())),
-			nlmsg.Nest(ctaTupleProto, nlmsg.Bytes(ctaProtoNum, []byte{unix.IPPROTO_UDP}),
-				short(ctaSourcePort, src.Port()), short(ctaDestPort, dst.Port())))
-	}
-
-	attrs := slices.Concat(tuple(ctaTupleOrig, from, to), tuple(ctaTupleReply, to, from), nlmsg.Number(ctaTimeout, 3600))
+	attrs := slices.Concat(Tuple{from, to}.udp(ctaTupleOrig), Tuple{to, from}.udp(ctaTupleReply),
+		nlmsg.Number(ctaTimeout, 3600))
 	if zone != 0 {
-		attrs = append(attrs, short(ctaZone, zone)...)
+		attrs = nlmsg.Put(attrs, ctaZone, binary.BigEndian.AppendUint16(nil, zone))
 	}
 	return nlmsg.Object{Family: family, Attrs: attrs}
 }
 
-func TestFiltersFindTheirFlowsWithoutReadingAll(t *testing.T) {
+// newTable returns an empty namespace, and a function that creates a UDP entry there.
+func newTable(t *testing.T) (_ *netns.NS, create func(from, to netip.AddrPort, zone uint16) error) {
 	testenv.NetAdmin(t)
 	ns, err := netns.New()
 	require.NoError(t, err)
-	defer func() { _ = ns.Close() }()
+	t.Cleanup(func() { _ = ns.Close() })
 	socket, err := nlmsg.OpenNetfilter(ns)
 	require.NoError(t, err)
-	defer socket.Close()
+	t.Cleanup(socket.Close)
 
-	at := netip.MustParseAddrPort
-	create := func(from, to netip.AddrPort, zone uint16) error {
-		_, err := socket.List(unix.NFNL_SUBSYS_CTNETLINK<<8, unix.NLM_F_ACK|unix.NLM_F_CREATE, udpEntry(from, to, zone))
-		return err
+	return ns, func(from, to netip.AddrPort, zone uint16) error {
+		return send(socket, conntrackNew, unix.NLM_F_CREATE, udpEntry(from, to, zone))
 	}
+}
+
+func TestFiltersFindTheirFlowsWithoutReadingAll(t *testing.T) {
+	ns, create := newTable(t)
+	at := netip.MustParseAddrPort
 	testenv.Need(t, "nf_conntrack_netlink", create(at("[fd00::8]:1"), at("[fd00::9]:1"), 0))
 	for port := range uint16(entriesPerDump) {
 		require.NoError(t, create(netip.AddrPortFrom(netip.MustParseAddr("10.0.0.8"), 2000+port), at("10.0.0.9:1"), 0))
@@ -87,7 +84,7 @@ func TestFiltersFindTheirFlowsWithoutReadingAll(t *testing.T) {
 
 func TestInGuest(t *testing.T) {
 	modules := []string{"crc32c_generic", "nf_conntrack_netlink"}
-	guest.Test(t, "^TestFiltersFind", guest.Options{Kernel: guest.Oldest, Modules: modules})
+	guest.Test(t, "^Test(FiltersFind|FlushDeletes)", guest.Options{Kernel: guest.Oldest, Modules: modules})
 }
 
 // fakeKernel filters by source address, with the bugs of real kernels.

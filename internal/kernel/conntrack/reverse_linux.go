@@ -56,9 +56,9 @@ func ReversePickedUp(ns *netns.NS, backwards func(Flow) bool) error {
 
 	var errs []error
 	for _, r := range all {
-		_, err := socket.List(conntrackDelete, unix.NLM_F_ACK, r.old)
+		err := send(socket, conntrackDelete, 0, r.old)
 		if err == nil {
-			_, err = socket.List(conntrackNew, unix.NLM_F_ACK|unix.NLM_F_CREATE|unix.NLM_F_EXCL, r.reversed)
+			err = send(socket, conntrackNew, unix.NLM_F_CREATE|unix.NLM_F_EXCL, r.reversed)
 		}
 
 		// The connection may have ended, or a packet may have created the next entry.

@@ -12,28 +12,26 @@ import (
 	"github.com/cnikit/cnikit/internal/kernel/conntrack"
 )
 
-// deleteFlows is [conntrack.Delete], but a kernel without ctnetlink is not an error: its entries time out.
 func deleteFlows(filters []conntrack.Filter, unwanted func(conntrack.Flow) bool) error {
-	if err := conntrack.Delete(nil, unwanted, filters...); !errors.Is(err, errors.ErrUnsupported) {
-		return err
+	return unlessUnsupported(conntrack.Delete(nil, unwanted, filters...))
+}
+
+// unlessUnsupported ignores the error of a kernel without ctnetlink, whose entries time out.
+func unlessUnsupported(err error) error {
+	if errors.Is(err, errors.ErrUnsupported) {
+		return nil
 	}
-	return nil
+	return err
 }
 
 // DeleteFlowsOf deletes the conntrack entries from and to a deleted container's IPs. They would keep the node's ports
 // in use, and send their peers' packets to the next container with the same IP.
 func DeleteFlowsOf(addrs ...netip.Addr) error {
-	if len(addrs) == 0 {
-		return nil
-	}
-
 	var filters []conntrack.Filter
 	for _, a := range addrs {
 		filters = append(filters, conntrack.Filter{Src: a}, conntrack.Filter{Src: a, Reply: true})
 	}
-	return deleteFlows(filters, func(f conntrack.Flow) bool {
-		return slices.Contains(addrs, f.Orig.Src.Addr()) || slices.Contains(addrs, f.Reply.Src.Addr())
-	})
+	return unlessUnsupported(conntrack.Flush(nil, filters...))
 }
 
 // A service is a host port with its protocol.
