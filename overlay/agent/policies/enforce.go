@@ -251,7 +251,6 @@ func (p *policies) podAdded(ctx context.Context, pod server.Attachment) error {
 	if err := p.gate.admit(pod); err != nil {
 		return cni.Errorf(cni.CodeTryAgain, "%v", err)
 	}
-	p.node.Flush()
 
 	if p.gated() && p.gate.isOpen(pod.PodNamespace) {
 		return p.release(ctx, attachmentOf(pod))

@@ -233,6 +233,7 @@ func (g *gate) admit(record server.Attachment) error {
 	if g.attaches(pod) {
 		g.attachPod(pod.Attachment)
 	}
+	g.node.Flush() // the engine writes the policy rules while we restrict the link
 	return g.restrictLink(record.Link)
 }
 
