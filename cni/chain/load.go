@@ -62,21 +62,22 @@ func (l *List) dropInFiles(path string) ([]string, error) {
 // addDropIns appends the plugins of the network's drop-in files. path is the file of the list itself.
 func (l *List) addDropIns(path string) error {
 	files, err := l.dropInFiles(path)
-	if err != nil {
+	if err != nil || len(files) == 0 {
 		return err
 	}
 
-	for _, file := range files {
+	plugins := make([]Plugin, len(files))
+	for i, file := range files {
 		data, err := confdir.ReadDropIn(file)
 		if err != nil {
 			return fmt.Errorf("add plugin: %w", err)
 		}
-		p, err := parseDropIn(data)
-		if err != nil {
+		if plugins[i], err = parseDropIn(data); err != nil {
 			return fmt.Errorf("add plugin from %s: %w", file, err)
 		}
-		l.add(p)
 	}
+
+	l.add(plugins...) // at once, because it encodes the whole list
 	return nil
 }
 
