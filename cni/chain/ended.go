@@ -67,6 +67,14 @@ func (r *record) hostRefs() hostRefs {
 	return f
 }
 
+// namespacePath returns the path of hostRefs. It parses the result only if that alone has the path.
+func (r *record) namespacePath() string {
+	if r.NetNS != "" {
+		return r.NetNS
+	}
+	return r.hostRefs().netns
+}
+
 // hasMAC reports whether link has the MAC address of the attachment.
 func (f hostRefs) hasMAC(link net.Interface) bool {
 	return f.mac != "" && strings.EqualFold(f.mac, link.HardwareAddr.String())

@@ -41,6 +41,15 @@ func identityOf(ns *netns.NS) *identity {
 	return id
 }
 
+// inodeAt returns the inode number of the file at a path, or 0.
+func inodeAt(path string) uint64 {
+	var file unix.Stat_t
+	if unix.Stat(path, &file) != nil {
+		return 0
+	}
+	return file.Ino
+}
+
 func withSocket(use func(fd int) error) error {
 	fd, err := unix.Socket(unix.AF_UNIX, unix.SOCK_DGRAM|unix.SOCK_CLOEXEC, 0)
 	if err != nil {

@@ -8,6 +8,8 @@ func identify(string) *identity { return nil }
 
 func identityOf(*netns.NS) *identity { return nil }
 
+func inodeAt(string) uint64 { return 0 }
+
 func (hostRefs) namespaceEnded(string) bool { return false }
 
 func (hostRefs) absentFrom(string) bool { return false }

@@ -6,6 +6,8 @@ import (
 	"errors"
 	"fmt"
 	"io/fs"
+	"iter"
+	"maps"
 	"os"
 	"path/filepath"
 	"slices"
@@ -93,24 +95,30 @@ func (x run) withNew(valid []cni.Attachment, before, after []entry) []cni.Attach
 		}
 	}
 
+	listed := x.keysOf(valid)
 	valid = slices.Clone(valid)
 	for _, e := range after {
-		a := cni.Attachment{ContainerID: e.key.containerID, IfName: e.key.ifName}
-		if e.key.network == x.list.Name && e.added() && !old[add{e.key, e.record.Nonce}] && !slices.Contains(valid, a) {
-			valid = append(valid, a)
+		if e.key.network == x.list.Name && e.added() && !old[add{e.key, e.record.Nonce}] && !listed[e.key] {
+			valid = append(valid, cni.Attachment{ContainerID: e.key.containerID, IfName: e.key.ifName})
 		}
 	}
 	return valid
 }
 
+// keysOf returns the keys of some attachments of the network.
+func (x run) keysOf(attachments []cni.Attachment) map[key]bool {
+	keys := make(map[key]bool, len(attachments))
+	for _, a := range attachments {
+		keys[key{x.list.Name, a.ContainerID, a.IfName}] = true
+	}
+	return keys
+}
+
 // deleteStale deletes the cached attachments of the network that are not valid.
 func (x run) deleteStale(ctx context.Context, entries []entry, valid []cni.Attachment) error {
-	keep := make(map[key]bool, len(valid))
-	for _, a := range valid {
-		keep[key{x.list.Name, a.ContainerID, a.IfName}] = true
-	}
+	keep := x.keysOf(valid)
+	remaining := &cacheIndex{entries: entries, deleted: map[int]bool{}}
 
-	remaining := slices.Clone(entries)
 	var errs []error
 	for i, e := range entries {
 		if e.key.network == "" {
@@ -124,16 +132,16 @@ func (x run) deleteStale(ctx context.Context, entries []entry, valid []cni.Attac
 			errs = append(errs, fmt.Errorf("collect garbage: delete stale %s: %w", e.key, err))
 			continue
 		}
-		remaining[i] = entry{} // so that the last container of a shared namespace gets its path
+		remaining.deleted[i] = true // so that the last container of a shared namespace gets its path
 	}
 	return errors.Join(errs...)
 }
 
 // deleteCached runs DEL for a cached attachment with the parameters of its ADD.
-func (x run) deleteCached(ctx context.Context, e entry, cached []entry) error {
+func (x run) deleteCached(ctx context.Context, e entry, cached *cacheIndex) error {
 	x.call = call{key: e.key}.fillFromCache(e.record)
 	d := x.deletion(e.record, "")
-	d.others = func() ([]entry, error) { return cached, nil }
+	d.others = func(at pathTarget) (iter.Seq[entry], error) { return cached.near(e.key, at), nil }
 	x.call.netns = pathForDel(d)
 	x.BestEffortDel = true
 
@@ -141,6 +149,62 @@ func (x run) deleteCached(ctx context.Context, e entry, cached []entry) error {
 		x.Log.Warn("deleting without the cached result", "attachment", x.call, "error", e.err)
 	}
 	return x.del(ctx, e.record)
+}
+
+// A cacheIndex finds the possible rivals of a deletion, so that GC does not compare each pair of records.
+type cacheIndex struct {
+	entries []entry
+	deleted map[int]bool
+
+	// These hold positions in entries. They are nil until a deletion asks, which the usual ones don't.
+	byContainer, byPath map[string][]int
+	byInode             map[uint64][]int // of the namespace
+}
+
+// near yields the remaining entries that have the container of k, or the path or namespace of at. It may yield others
+// too, and an entry twice.
+func (c *cacheIndex) near(k key, at pathTarget) iter.Seq[entry] {
+	if c.byContainer == nil {
+		c.build()
+	}
+
+	lists := [][]int{c.byContainer[k.containerID], c.byPath[at.path]}
+	switch {
+	case at.identity != nil:
+		lists = append(lists, c.byInode[at.identity.Inode])
+	case at.namespace != nil: // without its identity, it may be any record's
+		lists = slices.AppendSeq(lists, maps.Values(c.byContainer))
+	}
+
+	return func(yield func(entry) bool) {
+		for _, list := range lists {
+			for _, i := range list {
+				if !c.deleted[i] && !yield(c.entries[i]) {
+					return
+				}
+			}
+		}
+	}
+}
+
+func (c *cacheIndex) build() {
+	c.byContainer, c.byPath, c.byInode = map[string][]int{}, map[string][]int{}, map[uint64][]int{}
+	for i, e := range c.entries {
+		c.byContainer[e.key.containerID] = append(c.byContainer[e.key.containerID], i)
+		if r := e.record; r != nil {
+			inode := r.namespaceInode()
+			c.byPath[r.NetNS] = append(c.byPath[r.NetNS], i)
+			c.byInode[inode] = append(c.byInode[inode], i)
+		}
+	}
+}
+
+// namespaceInode returns the inode number of the only namespace that [pathTarget.mayHold] can take for the record's.
+func (r *record) namespaceInode() uint64 {
+	if r.Identity != nil {
+		return r.Identity.Inode
+	}
+	return inodeAt(r.namespacePath())
 }
 
 // sendGC sends GC to every plugin.

@@ -1,6 +1,8 @@
 package chain
 
 import (
+	"errors"
+	"fmt"
 	"os"
 	"os/exec"
 	"path/filepath"
@@ -343,4 +345,35 @@ func TestCachedPathThatWeCannotEnter(t *testing.T) {
 	testenv.DropSysAdmin(t)
 	assertPathOfDeletions(t, first, l, same)
 	assertPathOfDeletions(t, second, l, "")
+}
+
+// A record without an identity may be any namespace's, but GC must not examine it again for each other record.
+func TestGCExaminesEachRecordOnce(t *testing.T) {
+	testenv.Root(t)
+	k, l := newKit(t, false, nil), conflist(t, "1.0.0", "a")
+	k.Executor = idlePlugin{}
+	require.NoError(t, k.cache().makeDirs())
+
+	allocations := func(count int) float64 {
+		records := make([]record, count)
+		for i := range records {
+			path := filepath.Join(t.TempDir(), "netns")
+			ns, err := netns.Create(path)
+			require.NoError(t, err)
+			t.Cleanup(func() { assert.NoError(t, errors.Join(ns.Close(), netns.Remove(path))) })
+
+			records[i] = record{
+				Network: "net", ContainerID: fmt.Sprint("c", i), IfName: "eth0", NetNS: path,
+				CNIVersion: "1.0.0", Result: []byte(wholeResult),
+			}
+		}
+
+		return testing.AllocsPerRun(1, func() {
+			for _, r := range records {
+				require.NoError(t, k.cache().save(r.key(), r))
+			}
+			require.NoError(t, k.GC(t.Context(), l, nil))
+		})
+	}
+	assert.Less(t, allocations(30), 15*allocations(3))
 }

@@ -37,8 +37,9 @@ func (x run) blameInterface(cause error) error {
 
 	k := x.call.key
 	at := inspectPath(x.call.netns, k.ifName)
-	rivals, _ := x.deletion(nil, x.call.netns).rivals(at, hostRefs{ifName: k.ifName, identity: x.identity})
-	rivals = slices.DeleteFunc(rivals, func(e entry) bool { return e.key.ifName != k.ifName })
+	d, ours := x.deletion(nil, x.call.netns), hostRefs{ifName: k.ifName, identity: x.identity}
+	entries, _ := x.cache().list() // they only improve the error
+	rivals := slices.DeleteFunc(entries, func(e entry) bool { return e.key.ifName != k.ifName || !d.isRival(e, at, ours) })
 
 	owner := slices.IndexFunc(rivals, func(e entry) bool { return e.added() && at.hasLinkOf(e.record.hostRefs()) })
 	if owner >= 0 {

@@ -4,6 +4,7 @@ import (
 	"bytes"
 	"context"
 	"fmt"
+	"iter"
 	"os"
 	"os/exec"
 	"path/filepath"
@@ -248,10 +249,11 @@ func TestUsualDelReadsNoOtherRecord(t *testing.T) {
 		require.NoError(t, err)
 
 		check := func(cached *record, passed string) {
-			d := deletion{key: key{"net", "c1", "eth0"}, cached: cached, passed: passed, others: func() ([]entry, error) {
-				t.Error("the whole cache is read")
+			d := deletion{key: key{"net", "c1", "eth0"}, cached: cached, passed: passed}
+			d.others = func(pathTarget) (iter.Seq[entry], error) {
+				t.Fatal("the whole cache is read")
 				return nil, nil
-			}}
+			}
 			assert.Equal(t, s.path, pathForDel(d))
 		}
 		check(cached, s.path)
