@@ -43,10 +43,11 @@ func (e *AddressInUse) Error() string {
 // addresses. See [Interface.SetGateways] for the rules.
 func planGateways(link string, has, wanted []netip.Prefix, force bool) (AddressChange, error) {
 	var change AddressChange
+	present, isWanted := setOf(has), setOf(wanted)
 	for _, old := range has {
 		// A further address in the subnet of a gateway that is there, as for a service, takes no route from it.
-		isBeside := func(gateway netip.Prefix) bool { return slices.Contains(has, gateway) && inet.Covers(gateway, old) }
-		if slices.ContainsFunc(wanted, isBeside) {
+		isBeside := func(gateway netip.Prefix) bool { return inet.Covers(gateway, old) && present[gateway] }
+		if isWanted[old] || slices.ContainsFunc(wanted, isBeside) {
 			continue
 		}
 
@@ -58,19 +59,28 @@ func planGateways(link string, has, wanted []netip.Prefix, force bool) (AddressC
 				change.Removed = append(change.Removed, old)
 				break
 			}
-			if !slices.Contains(has, gateway) {
+			if !present[gateway] {
 				return AddressChange{}, &AddressConflict{Link: link, Has: old, Wanted: gateway}
 			}
 		}
 	}
 
 	for _, gateway := range wanted {
-		if !slices.Contains(has, gateway) && !slices.Contains(change.Added, gateway) {
+		if !present[gateway] {
+			present[gateway] = true
 			change.Added = append(change.Added, gateway)
 		}
 	}
 
 	return change, nil
+}
+
+func setOf(prefixes []netip.Prefix) map[netip.Prefix]bool {
+	set := make(map[netip.Prefix]bool, len(prefixes))
+	for _, p := range prefixes {
+		set[p] = true
+	}
+	return set
 }
 
 // conflictsWithGateway reports whether an existing address must go before the gateway is added.

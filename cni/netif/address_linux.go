@@ -208,9 +208,8 @@ func (n *Namespace) revertAddresses(link netlink.Link, change AddressChange) err
 
 	// The kernel deletes the secondary IPv4 addresses of a subnet together with the primary one. Put them back.
 	after, err := n.addresses(link)
-	missing := slices.DeleteFunc(before, func(addr netip.Prefix) bool {
-		return err != nil || slices.Contains(after, addr) || slices.Contains(change.Added, addr)
-	})
+	settled := setOf(slices.Concat(after, change.Added))
+	missing := slices.DeleteFunc(before, func(addr netip.Prefix) bool { return err != nil || settled[addr] })
 	for _, addr := range append(missing, change.Removed...) {
 		errs = append(errs, n.conn.ReplaceAddr(link, kernelAddr(addr)))
 	}

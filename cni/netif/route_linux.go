@@ -47,10 +47,11 @@ func (i Interface) addRoutes(routes []Route, beside bool) error {
 	}
 
 	var done undoSteps
+	tables := routeTables{}
 	for _, route := range routes {
 		r := kernelRoute(route, link.Attrs().Index, subnets)
 		var isNew bool
-		if isNew, err = i.in.addRoute(route, r, beside); err != nil {
+		if isNew, err = i.in.addRoute(route, r, beside, tables); err != nil {
 			err = nameLink(err, route, i.Name())
 			break
 		}
@@ -107,9 +108,10 @@ func (i Interface) DeleteRoutes(routes ...Route) error {
 	}
 
 	var errs []error
+	byDst := indexRoutes(has)
 	for _, route := range routes {
-		for k := range has {
-			if h := &has[k]; h.Protocol != unix.RTPROT_KERNEL && isRoute(h, link.Attrs().Index, route) {
+		for _, h := range byDst[route.Dst] {
+			if h.Protocol != unix.RTPROT_KERNEL && isRoute(h, link.Attrs().Index, route) {
 				r := kernelRoute(route, h.LinkIndex, nil)
 				r.Protocol = h.Protocol
 				errs = append(errs, nameLink(i.in.conn.DelRoute(r), route, i.Name()))
@@ -147,8 +149,29 @@ func (i Interface) Routes() ([]Route, error) {
 	return routes, err
 }
 
+// A routeIndex has routes by their destination.
+type routeIndex map[netip.Prefix][]*netlink.Route
+
+func indexRoutes(routes []netlink.Route) routeIndex {
+	byDst := make(routeIndex, len(routes))
+	for i := range routes {
+		byDst.add(&routes[i])
+	}
+	return byDst
+}
+
+func (x routeIndex) add(r *netlink.Route) {
+	dst := routeDst(*r)
+	x[dst] = append(x[dst], r)
+}
+
+// routeTables has the tables that one call has read, with the routes that it has added since.
+type routeTables map[tableID]routeIndex
+
+type tableID struct{ family, number int }
+
 // addRoute reports whether it added the route; false if an equal route exists.
-func (n *Namespace) addRoute(route Route, r *netlink.Route, beside bool) (added bool, err error) {
+func (n *Namespace) addRoute(route Route, r *netlink.Route, beside bool, tables routeTables) (added bool, err error) {
 	if beside {
 		err := n.conn.AddRouteBeside(r)
 		if errors.Is(err, nl.ErrExists) { // an identical route
@@ -157,29 +180,40 @@ func (n *Namespace) addRoute(route Route, r *netlink.Route, beside bool) (added 
 		return err == nil, err
 	}
 
+	// The kernel refuses an IPv4 route that exists or has a conflict, so only an error needs a look at the table.
+	id := tableID{familyOf(route.Dst), r.Table}
+	if tables[id] == nil && id.family == unix.AF_INET && n.conn.AddRoute(r) == nil {
+		return true, nil
+	}
+
 	for range routeAttempts {
-		exists, inspectErr := n.inspectRoute(route, r)
-		if inspectErr != nil || exists {
-			return false, inspectErr
+		if tables[id] == nil {
+			has, err := n.conn.Routes(&netlink.Route{Table: id.number}, netlink.RT_FILTER_TABLE, id.family)
+			if err != nil {
+				return false, err
+			}
+			tables[id] = indexRoutes(has)
 		}
-		if err = n.conn.AddRoute(r); !errors.Is(err, nl.ErrExists) {
-			return err == nil, err
+
+		if exists, conflict := n.inspectRoute(route, r, tables[id][route.Dst]); exists || conflict != nil {
+			return false, conflict
 		}
+		if err = n.conn.AddRoute(r); err == nil {
+			tables[id].add(r)
+			return true, nil
+		}
+		if !errors.Is(err, nl.ErrExists) {
+			return false, err
+		}
+		delete(tables, id) // another program has changed it
 	}
 	return false, err
 }
 
-// inspectRoute reports whether an equal route exists; a conflicting route is an error of
-// type [*RouteConflict].
-func (n *Namespace) inspectRoute(route Route, r *netlink.Route) (exists bool, err error) {
-	has, err := n.conn.Routes(&netlink.Route{Table: r.Table}, netlink.RT_FILTER_TABLE, familyOf(route.Dst))
-	if err != nil {
-		return false, err
-	}
-
-	var conflict error
-	for i := range has {
-		h := &has[i]
+// inspectRoute reports whether an equal route is among the existing ones to its destination; a conflicting route is an
+// error of type [*RouteConflict].
+func (n *Namespace) inspectRoute(route Route, r *netlink.Route, has []*netlink.Route) (exists bool, conflict error) {
+	for _, h := range has {
 		if isRoute(h, r.LinkIndex, route) {
 			return true, nil
 		}

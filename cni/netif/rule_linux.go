@@ -6,6 +6,7 @@ import (
 	"fmt"
 	"net"
 	"net/netip"
+	"slices"
 
 	"github.com/vishvananda/netlink"
 	"golang.org/x/sys/unix"
@@ -54,58 +55,128 @@ func (n *Namespace) setRules(rules []Rule, present bool) error {
 		}
 	}
 
-	var done undoSteps
+	var changed []Rule
+	known := ruleIndexes{}
 	for _, rule := range rules {
-		var changed bool
-		if changed, err = n.setRule(rule, present); err != nil {
+		var isChange bool
+		if isChange, err = n.setRule(rule, present, known); err != nil {
 			break
 		}
-		if changed {
-			done = append(done, func(n *Namespace) error {
-				_, err := n.setRule(rule, !present)
-				return err
-			})
+		if isChange {
+			changed = append(changed, rule)
 		}
 	}
 
+	var done undoSteps
+	if len(changed) > 0 {
+		done = append(done, func(n *Namespace) error { return n.revertRules(changed, !present) })
+	}
 	return n.commitOrRollBack("routing rules", done, err)
 }
 
+// revertRules calls setRule for the last rule first, and continues after errors.
+func (n *Namespace) revertRules(rules []Rule, present bool) error {
+	var errs []error
+	known := ruleIndexes{}
+	for _, rule := range slices.Backward(rules) {
+		_, err := n.setRule(rule, present, known)
+		errs = append(errs, unlessGone(err))
+	}
+	return errors.Join(errs...)
+}
+
 // setRule adds the rule if present is true, and deletes it otherwise.
-func (n *Namespace) setRule(rule Rule, present bool) (changed bool, _ error) {
+func (n *Namespace) setRule(rule Rule, present bool, known ruleIndexes) (changed bool, err error) {
 	r := kernelRule(rule)
-	has, err := n.conn.Rules(r.Family)
-	if err != nil {
-		return false, err
-	}
-
-	var exists bool
-	var shadow *Rule // a narrower rule that a deletion would hit first
-	for _, h := range has {
-		other, whole := ruleOf(h)
-		exists = whole && other.Equal(rule)
-		if exists {
-			break
-		}
-		if rule.covers(other) {
-			shadow = &other
+	if known[r.Family] == nil {
+		if known[r.Family], err = n.indexRules(r.Family); err != nil {
+			return false, err
 		}
 	}
 
-	switch {
-	case exists == present:
+	switch equal, shadow := known[r.Family].find(rule); {
+	case (equal != nil) == present:
 		return false, nil
 	case shadow != nil:
 		return false, fmt.Errorf("rule %q: the kernel mistakes a narrower rule for it (%s); give each its own priority",
-			rule, shadow)
+			rule, shadow.Rule)
 	case !present:
-		return true, n.conn.DelRule(r, rule.String())
+		err = n.conn.DelRule(r, rule.String())
+		equal.deleted = err == nil
+		return true, err
 	}
 
-	if err = n.conn.AddRule(r, rule.String()); errors.Is(err, nl.ErrExists) { // another process was faster
+	switch err = n.conn.AddRule(r, rule.String()); {
+	case errors.Is(err, nl.ErrExists): // another process was faster
+		delete(known, r.Family)
 		return false, nil
+	case err == nil:
+		known[r.Family].add(rule, true)
 	}
 	return true, err
+}
+
+// ruleIndexes has the rules that one call has read, by family, with the changes that it has made since.
+type ruleIndexes map[int]ruleIndex
+
+// A ruleIndex lists each rule, in the kernel's order, under the keys of all rules that may cover it.
+type ruleIndex map[ruleKey][]*knownRule
+
+// A ruleKey has the zero Prefix for an address that matches all packets.
+type ruleKey struct {
+	priority, table int
+	from, to        netip.Prefix
+}
+
+type knownRule struct {
+	Rule
+	whole   bool // see ruleOf
+	deleted bool
+}
+
+func (n *Namespace) indexRules(family int) (ruleIndex, error) {
+	has, err := n.conn.Rules(family)
+	if err != nil {
+		return nil, err
+	}
+
+	index := ruleIndex{}
+	for _, h := range has {
+		index.add(ruleOf(h))
+	}
+	return index, nil
+}
+
+func keyOfRule(rule Rule) ruleKey {
+	rule = rule.canonical()
+	if rule.From.Bits() == 0 {
+		rule.From = netip.Prefix{}
+	}
+	return ruleKey{rule.Priority, rule.Table, rule.From, rule.To}
+}
+
+func (x ruleIndex) add(rule Rule, whole bool) {
+	known, own := &knownRule{Rule: rule, whole: whole}, keyOfRule(rule)
+	for _, from := range slices.Compact([]netip.Prefix{own.from, {}}) {
+		for _, to := range slices.Compact([]netip.Prefix{own.to, {}}) {
+			key := ruleKey{own.priority, own.table, from, to}
+			x[key] = append(x[key], known)
+		}
+	}
+}
+
+// find returns the equal rule, and a narrower one before it, which a deletion would hit first. Either may be nil.
+func (x ruleIndex) find(rule Rule) (equal, shadow *knownRule) {
+	for _, other := range x[keyOfRule(rule)] {
+		switch {
+		case other.deleted:
+		case other.whole && other.Equal(rule):
+			return other, shadow
+		case rule.covers(other.Rule):
+			shadow = other
+		}
+	}
+	return nil, shadow
 }
 
 func kernelRule(rule Rule) *netlink.Rule {

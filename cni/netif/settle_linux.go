@@ -49,27 +49,30 @@ func (i Interface) WaitAnswering(ctx context.Context, addrs ...netip.Addr) error
 		return err
 	}
 
-	for _, addr := range addrs {
-		if !addr.Is6() {
-			continue
-		}
+	addrs = slices.DeleteFunc(slices.Clone(addrs), func(addr netip.Addr) bool { return !addr.Is6() })
+	if len(addrs) == 0 {
+		return nil
+	}
 
-		// An event is sent when the address has joined the group, and when it is valid.
-		ready := func() (bool, error) {
-			link, err := i.Link()
-			if err != nil {
-				return false, err
-			}
-			joined, err := i.in.joinedGroup(link.Name, addr)
-			if err != nil || !joined {
-				return false, err
-			}
-			return i.in.canSolicit(link)
+	// An event is sent when an address has joined its group, and when it is valid.
+	awaited := addrs[0]
+	ready := func() (bool, error) {
+		link, err := i.Link()
+		if err != nil {
+			return false, err
 		}
+		if addrs, err = i.in.outsideGroups(link.Name, addrs); err != nil {
+			return false, err
+		}
+		if len(addrs) > 0 {
+			awaited = addrs[0]
+			return false, nil
+		}
+		return i.in.canSolicit(link)
+	}
 
-		if err := i.in.await(ctx, settleTimeout, nl.AddrEvent, ready); err != nil {
-			return fmt.Errorf("wait for interface %q to answer neighbor solicitations for %s: %w", i.Name(), addr, err)
-		}
+	if err := i.in.await(ctx, settleTimeout, nl.AddrEvent, ready); err != nil {
+		return fmt.Errorf("wait for interface %q to answer neighbor solicitations for %s: %w", i.Name(), awaited, err)
 	}
 	return nil
 }
@@ -127,32 +130,38 @@ func (n *Namespace) canSolicit(link Link) (bool, error) {
 	return true, nil
 }
 
-// joinedGroup reports whether the interface is in the solicited-node multicast group of the
-// address (RFC 4291, section 2.7.1).
-func (n *Namespace) joinedGroup(name string, addr netip.Addr) (bool, error) {
+// outsideGroups returns the addresses whose solicited-node multicast group the interface has not joined.
+func (n *Namespace) outsideGroups(name string, addrs []netip.Addr) ([]netip.Addr, error) {
 	var groups *os.File // lines of index, name, group, users, flags, timer
 	err := n.ns.Call(func() (err error) {
 		groups, err = os.Open("/proc/thread-self/net/igmp6")
 		return err
 	})
 	if err != nil {
-		return false, err
+		return nil, err
 	}
 	defer func() { _ = groups.Close() }()
 
-	// The group is ff02::1:ff00:0/104 plus the last three bytes of the address.
-	last := addr.As16()
-	group := append(netip.MustParseAddr("ff02::1:ff00:0").AsSlice()[:13], last[13:]...)
+	missing := map[string]bool{}
+	for _, addr := range addrs {
+		missing[solicitedGroup(addr)] = true
+	}
 
 	// Scan instead of reading the whole file: a bridge is listed before its many ports.
 	lines := bufio.NewScanner(groups)
-	for lines.Scan() {
-		fields := bytes.Fields(lines.Bytes())
-		if len(fields) > 2 && string(fields[1]) == name && string(fields[2]) == hex.EncodeToString(group) {
-			return true, nil
+	for len(missing) > 0 && lines.Scan() {
+		if fields := bytes.Fields(lines.Bytes()); len(fields) > 2 && string(fields[1]) == name {
+			delete(missing, string(fields[2]))
 		}
 	}
-	return false, lines.Err()
+	return slices.DeleteFunc(addrs, func(addr netip.Addr) bool { return !missing[solicitedGroup(addr)] }), lines.Err()
+}
+
+// solicitedGroup returns the group of an address in hex: ff02::1:ff00:0/104 plus its last three bytes (RFC 4291,
+// section 2.7.1).
+func solicitedGroup(addr netip.Addr) string {
+	last := addr.As16()
+	return hex.EncodeToString(append(netip.MustParseAddr("ff02::1:ff00:0").AsSlice()[:13], last[13:]...))
 }
 
 // await waits for the condition, which is checked again after each event of the kind.
