@@ -8,7 +8,6 @@ import (
 	"errors"
 	"fmt"
 	"math"
-	"slices"
 	"strings"
 
 	"github.com/cnikit/cnikit/cni"
@@ -210,10 +209,14 @@ func gc(_ context.Context, r *request) error {
 	}
 	defer node.Close()
 
+	valid := make(map[string]bool, len(r.Valid))
+	for _, a := range r.Valid {
+		valid[ifbName(r.Network, a.ContainerID, a.IfName)] = true
+	}
+
 	links, err := node.Links()
 	for _, link := range links {
-		valid := func(a cni.Attachment) bool { return link.Name == ifbName(r.Network, a.ContainerID, a.IfName) }
-		if link.Kind == "ifb" && strings.HasPrefix(link.Name, ifbPrefix(r.Network)) && !slices.ContainsFunc(r.Valid, valid) {
+		if link.Kind == "ifb" && strings.HasPrefix(link.Name, ifbPrefix(r.Network)) && !valid[link.Name] {
 			err = errors.Join(err, node.On(link).Delete())
 		}
 	}
