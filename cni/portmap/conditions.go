@@ -4,44 +4,58 @@ import (
 	"errors"
 	"net/netip"
 	"slices"
+	"sort"
 	"strings"
 
 	"github.com/cnikit/cnikit/cni"
 	"github.com/cnikit/cnikit/internal/kernel/nat"
 )
 
-// addrSet is a set of IP addresses, stored as ranges.
+// addrSet is a set of IP addresses, stored as ranges that do not overlap.
 type addrSet []nat.Range
 
-// within returns the part of the set that is in one of the ranges. The ranges must not
-// overlap.
-func (r addrSet) within(others ...nat.Range) addrSet {
-	var in addrSet
+// overlapping returns the bounds of the ranges that overlap a. The set must be sorted.
+func (r addrSet) overlapping(a nat.Range) (from, to int) {
+	from = sort.Search(len(r), func(i int) bool { return !r[i].Last.Less(a.First) })
+	to = sort.Search(len(r), func(i int) bool { return a.Last.Less(r[i].First) })
+	return from, to
+}
+
+// within returns the part of the set that is in a sorted one.
+func (r addrSet) within(other addrSet) (in addrSet) {
 	for _, a := range r {
-		for _, b := range others {
-			if a.Overlaps(b) {
-				inside, _ := a.Split(b)
-				in = append(in, inside)
-			}
+		from, to := other.overlapping(a)
+		for _, b := range other[from:to] {
+			inside, _ := a.Split(b)
+			in = append(in, inside)
 		}
 	}
 	return in
 }
 
-// without returns the part of the set outside all ranges.
-func (r addrSet) without(others ...nat.Range) addrSet {
-	for _, b := range others {
-		var outside addrSet
-		for _, a := range r {
-			parts := addrSet{a}
-			if a.Overlaps(b) {
-				_, parts = a.Split(b)
-			}
-			outside = append(outside, parts...)
+// without returns the part of the set outside a sorted one.
+func (r addrSet) without(other addrSet) (outside addrSet) {
+	for _, a := range r {
+		outside = append(outside, a)
+		from, to := other.overlapping(a)
+		for _, b := range other[from:to] { // each cuts what the earlier ones have left behind them
+			last := len(outside) - 1
+			_, parts := outside[last].Split(b)
+			outside = append(outside[:last], parts...)
 		}
-		r = outside
 	}
-	return r
+	return outside
+}
+
+// add extends a sorted set by the parts of some ranges that are new: an nftables set refuses overlapping ranges. It
+// does not join neighbors, because CHECK compares them with the elements that an earlier release may have written.
+func (r *addrSet) add(ranges ...nat.Range) {
+	for _, a := range ranges {
+		for _, part := range (addrSet{a}).without(*r) {
+			at, _ := r.overlapping(part)
+			*r = slices.Insert(*r, at, part)
+		}
+	}
 }
 
 // family has the values that differ between IPv4 and IPv6.
@@ -66,13 +80,14 @@ func familyOf(a netip.Addr) family {
 	return families()[1]
 }
 
-// parseConditions returns the source (from) and destination (at) addresses that the conditions allow.
+// parseConditions returns the source (from) and destination (at) addresses that the conditions allow, sorted.
 func (f family) parseConditions(c Config) (from, at addrSet, err error) {
 	list := c.ConditionsV4
 	if f.header == "ip6" {
 		list = c.ConditionsV6
 	}
 
+	var notFrom, notAt addrSet
 	from, at = addrSet{f.all}, addrSet{f.all}
 	punctuation := strings.NewReplacer("{", " ", "}", " ", ",", " ")
 	words := strings.Fields(punctuation.Replace(strings.Join(list, " ")))
@@ -84,24 +99,24 @@ func (f family) parseConditions(c Config) (from, at addrSet, err error) {
 					"or the reference plugin for this network"}
 		}
 
-		side := &at
+		side, excluded := &at, &notAt
 		if next.source {
-			side = &from
+			side, excluded = &from, &notFrom
 		}
 		if next.negated {
-			*side = side.without(next.ranges...)
+			excluded.add(next.ranges...)
 		} else {
-			*side = side.within(next.ranges...)
+			*side = side.within(next.ranges)
 		}
 	}
-	return from, at, nil
+	return from.without(notFrom), at.without(notAt), nil
 }
 
 // A condition restricts port mappings to packets with certain addresses.
 type condition struct {
 	source  bool // match the source address instead of the destination
 	negated bool // match addresses outside the ranges
-	ranges  []nat.Range
+	ranges  addrSet
 }
 
 // parseCondition reads one condition, in iptables or nftables syntax, and returns the remaining words.
@@ -133,8 +148,7 @@ func (f family) parseCondition(words []string) (c condition, rest []string, err 
 			break
 		}
 
-		// Add only the part that is new, because an nftables set refuses overlapping ranges.
-		c.ranges = append(c.ranges, addrSet{nat.RangeOf(p)}.without(c.ranges...)...)
+		c.ranges.add(nat.RangeOf(p))
 		words = words[1:]
 	}
 	if len(c.ranges) == 0 {

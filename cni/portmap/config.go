@@ -148,7 +148,7 @@ func (m PortMapping) hostAddresses(all addrSet) addrSet {
 	case !addr.IsValid() || addr.IsUnspecified():
 		return all
 	}
-	return all.within(nat.Range{First: addr, Last: addr})
+	return addrSet{{First: addr, Last: addr}}.within(all)
 }
 
 func (c Config) snat() bool { return c.SNAT == nil || *c.SNAT }
@@ -181,7 +181,7 @@ func (c Config) mappings(from, at addrSet) (all []nat.PortMapping) {
 		addr netip.Addr // zero: all
 	}
 	taken := map[place]bool{}
-	earlier := map[service]addrSet{} // the addresses that earlier entries have claimed for each port
+	earlier := map[service]addrSet{} // the single addresses that earlier entries have claimed for each port
 
 	for _, m := range c.RuntimeConfig.PortMappings {
 		s := m.service()
@@ -194,11 +194,13 @@ func (c Config) mappings(from, at addrSet) (all []nat.PortMapping) {
 			continue
 		}
 
-		if !addr.IsValid() {
-			here = here.without(earlier[s]...)
-		}
 		taken[place{s, addr}] = true
-		earlier[s] = append(earlier[s], here...)
+		if addr.IsValid() {
+			earlier[s] = append(earlier[s], here...)
+		} else {
+			slices.SortFunc(earlier[s], func(a, b nat.Range) int { return a.First.Compare(b.First) })
+			here = here.without(earlier[s])
+		}
 
 		if len(here) > 0 {
 			all = append(all,

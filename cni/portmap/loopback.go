@@ -18,7 +18,7 @@ const routeLocalnet = "ipv4/conf/route_localnet"
 // loopbackAddr returns the address of a container that must be reachable from 127.0.0.1, if there is one.
 func loopbackAddr(targets []nat.Target) (netip.Addr, bool) {
 	loopback := netip.MustParseAddr("127.0.0.1")
-	hasLoopback := func(r addrSet) bool { return len(r.within(nat.Range{First: loopback, Last: loopback})) > 0 }
+	hasLoopback := func(r addrSet) bool { return len(r.within(addrSet{{First: loopback, Last: loopback}})) > 0 }
 	atLoopback := func(p nat.PortMapping) bool { return hasLoopback(p.At) }
 
 	for _, t := range targets {
