@@ -7,6 +7,7 @@ import (
 	"math"
 	"net/netip"
 	"slices"
+	"sort"
 	"strings"
 
 	"github.com/cnikit/cnikit/internal/kernel/nft"
@@ -110,14 +111,14 @@ func (p *PortMap) diffMappings() (surplus, missing []element, err error) {
 func (p *PortMap) resolveClaims(claims []element) (all []element) {
 	slices.SortFunc(claims, compareClaims)
 
-	narrow, wide := map[slot]bool{}, map[slot][]addrMatch{}
+	narrow, wide := map[slot]bool{}, newCoverage(claims)
 	for _, c := range claims {
 		m := c.mapping()
 		sets := p.families[ruleset.FamilyOf(c.container())]
 		service := m.Key[len(m.Key)-serviceSize:]
 		whole := m.addrMatch()
 		port := slot{sets.ports, string(service)}
-		parts := whole.without(wide[port])
+		parts := whole.without(wide.overlapping(port, whole))
 		intact := len(parts) == 1 && parts[0] == whole
 
 		switch {
@@ -126,7 +127,7 @@ func (p *PortMap) resolveClaims(claims []element) (all []element) {
 		case intact && m.set == sets.addresses:
 			narrow[m.slot()] = true
 		default:
-			wide[port] = append(wide[port], parts...)
+			wide.add(port, parts)
 		}
 
 		if intact {
@@ -141,6 +142,85 @@ func (p *PortMap) resolveClaims(claims []element) (all []element) {
 		}
 	}
 	return all
+}
+
+// A coverage has the parts of each port that are assigned, and finds those that overlap a claim without comparing all
+// pairs. The parts never overlap each other, so those that agree in one range can be sorted by the other.
+type coverage struct {
+	groups map[slot][]partGroup
+	count  int
+
+	// byClients groups by client IPs instead of node IPs, if that makes fewer groups. A network's conditions may list
+	// thousands of either.
+	byClients bool
+}
+
+type partGroup struct {
+	common Range
+	parts  []coveredPart // sorted by their own ranges
+}
+
+type coveredPart struct {
+	addrMatch
+	own      Range
+	sequence int
+}
+
+func newCoverage(claims []element) *coverage {
+	clients, nodes := map[Range]bool{}, map[Range]bool{}
+	for _, c := range claims {
+		a := c.mapping().addrMatch()
+		clients[a.clientIPs], nodes[a.nodeIPs] = true, true
+	}
+	return &coverage{groups: map[slot][]partGroup{}, byClients: len(clients) < len(nodes)}
+}
+
+func (c *coverage) split(a addrMatch) (common, own Range) {
+	if c.byClients {
+		return a.clientIPs, a.nodeIPs
+	}
+	return a.nodeIPs, a.clientIPs
+}
+
+func (c *coverage) add(port slot, parts []addrMatch) {
+	for _, part := range parts {
+		common, own := c.split(part)
+		i := slices.IndexFunc(c.groups[port], func(g partGroup) bool { return g.common == common })
+		if i < 0 {
+			i = len(c.groups[port])
+			c.groups[port] = append(c.groups[port], partGroup{common: common})
+		}
+
+		g := &c.groups[port][i]
+		g.parts = slices.Insert(g.parts, g.search(own.First), coveredPart{part, own, c.count})
+		c.count++
+	}
+}
+
+// search returns the position of the first part that does not end before addr.
+func (g partGroup) search(addr netip.Addr) int {
+	return sort.Search(len(g.parts), func(i int) bool { return !g.parts[i].own.Last.Less(addr) })
+}
+
+// overlapping returns the parts in the order in which they were added. That order decides how a claim is cut, and
+// CHECK compares the pieces with those that an earlier release may have written.
+func (c *coverage) overlapping(port slot, a addrMatch) (matches []addrMatch) {
+	var found []coveredPart
+	common, own := c.split(a)
+	for _, g := range c.groups[port] {
+		if !g.common.Overlaps(common) {
+			continue
+		}
+		for i := g.search(own.First); i < len(g.parts) && g.parts[i].own.Overlaps(own); i++ {
+			found = append(found, g.parts[i])
+		}
+	}
+
+	slices.SortFunc(found, func(a, b coveredPart) int { return a.sequence - b.sequence })
+	for _, part := range found {
+		matches = append(matches, part.addrMatch)
+	}
+	return matches
 }
 
 // compareClaims ranks the claims for each port: fewest node IPs first, then fewest clients, then newest. Otherwise a

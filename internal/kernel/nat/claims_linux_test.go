@@ -72,6 +72,29 @@ func TestEachPacketGoesToTheBestClaim(t *testing.T) {
 	}
 }
 
+// The model compares a claim with every part, as earlier releases do.
+func TestCoverageCutsLikeAList(t *testing.T) {
+	random := rand.New(rand.NewPCG(1, 2))
+	someRange := func() Range {
+		first := random.IntN(20)
+		return Range{First: host(first), Last: host(first + random.IntN(8))}
+	}
+
+	for round := range 200 {
+		var list []addrMatch
+		covered := newCoverage(nil)
+		covered.byClients = round%2 == 0
+		for range 20 {
+			claim := addrMatch{someRange(), someRange()}
+			parts := claim.without(list)
+			require.Equal(t, parts, claim.without(covered.overlapping(slot{}, claim)), "round %d", round)
+
+			list = append(list, parts...)
+			covered.add(slot{}, parts)
+		}
+	}
+}
+
 func TestOrderOfAttachmentsOfOneContainer(t *testing.T) {
 	p := unopenedPortMap()
 	var claims []element

@@ -85,8 +85,13 @@ func indexOverlaps(elements []element) overlapIndex {
 	return all
 }
 
-func (r overlapIndex) overlapping(e element) []element {
-	return slices.DeleteFunc(slices.Clone(r[e.slot()]), func(o element) bool { return !e.overlaps(o) })
+func (r overlapIndex) overlapping(e element) (found []element) {
+	for _, o := range r[e.slot()] {
+		if e.overlaps(o) {
+			found = append(found, o)
+		}
+	}
+	return found
 }
 
 // DeleteOwn removes all elements of an attachment from the table, but not the rules of the reference plugins. It does
