@@ -190,8 +190,13 @@ func (s server) check(ctx context.Context, r *cni.Request[Config]) error {
 	if r.PrevResult == nil {
 		return nil
 	}
+
+	held := make(map[netip.Addr]bool, len(leases))
+	for _, l := range leases {
+		held[l.Address.Addr()] = true
+	}
 	for _, ip := range r.PrevResult.IPs {
-		if slices.ContainsFunc(leases, func(l ipam.Lease) bool { return l.Address.Addr() == ip.Address.Addr() }) {
+		if held[ip.Address.Addr()] {
 			continue
 		}
 		if len(sets) == 0 { // only now, because Usage may read every lease
