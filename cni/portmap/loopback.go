@@ -5,6 +5,7 @@ import (
 	"fmt"
 	"net/netip"
 	"slices"
+	"sync"
 	"syscall"
 
 	"github.com/cnikit/cnikit/cni/netif"
@@ -124,13 +125,14 @@ func (n node) closeLoopback() error {
 	}
 
 	needed = needed || err != nil
+	besideReference := sync.OnceValue(n.ports.BesideReference) // it may read all rules of iptables
 	for _, link := range links {
 		_, linkErr := n.Link(link)
 		if linkErr == nil && needed {
 			continue
 		}
 
-		if linkErr == nil && !n.ports.BesideReference() {
+		if linkErr == nil && !besideReference() {
 			_, linkErr = n.Named(link).SetSetting(routeLocalnet, "0")
 		}
 		if linkErr == nil || errors.Is(linkErr, netif.ErrNotFound) {

@@ -100,7 +100,7 @@ func (t *table) DeleteOwn(o Owner) error {
 	if err := t.dropRecord(o.comment()); err != nil {
 		return err
 	}
-	return t.remove(o.owns)
+	return t.remove(o.filter().elements)
 }
 
 // GC removes the elements of all attachments of a network, except the valid ones.
@@ -112,12 +112,16 @@ func (t *table) GC(network string, valid ...Owner) error {
 	return t.remove(isStale.elements)
 }
 
-func (o Owner) owns(e element) bool { return e.Comment == o.comment() }
-
 // An ownerFilter selects attachments by the comment on their elements.
 type ownerFilter func(comment string) bool
 
 func (o ownerFilter) elements(e element) bool { return o(e.Comment) }
+
+// filter selects only this attachment.
+func (o Owner) filter() ownerFilter {
+	own := o.comment()
+	return func(comment string) bool { return comment == own }
+}
 
 // ownersExcept selects all attachments of a network except the valid ones, which may be nil.
 func ownersExcept(network string, valid []Owner) ownerFilter {

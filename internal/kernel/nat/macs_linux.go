@@ -61,7 +61,7 @@ func (m *SourceMACs) Check(o Owner, port string, mac [6]byte) error {
 
 	source := wanted[1]
 	all, _ := m.list(func(s *set) bool { return s == source.set }) // only improves the error
-	if at := slices.IndexFunc(all, o.owns); at >= 0 && !slices.ContainsFunc(all, source.equal) {
+	if at := slices.IndexFunc(all, o.filter().elements); at >= 0 && !slices.ContainsFunc(all, source.equal) {
 		return fmt.Errorf("nftables: table %s: %w, %s",
 			m.Conn.Name, ErrOtherMAC, net.HardwareAddr(all[at].Key[unix.IFNAMSIZ:][:len(mac)]))
 	}

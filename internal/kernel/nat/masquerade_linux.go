@@ -69,7 +69,9 @@ func (m *Masquerade) Freed() (addrs []netip.Addr) {
 	for _, e := range m.removed {
 		addrs = append(addrs, e.source())
 	}
-	return addrs
+
+	slices.SortFunc(addrs, netip.Addr.Compare)
+	return slices.Compact(addrs) // an address has an element for each exempt subnet
 }
 
 func (e element) source() netip.Addr {

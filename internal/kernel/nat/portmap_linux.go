@@ -132,23 +132,34 @@ func (p *PortMap) Add(o Owner, targets ...Target) error {
 
 // deadRivals returns the claims that beat the new ones, but belong to containers that died without a DEL.
 func (p *PortMap) deadRivals(o Owner, elements, claims []element) map[identity]bool {
-	dead := map[identity]bool{}
 	ofOthers := ownersExcept(o.Network, []Owner{o})
-	own := map[service][]element{}
+	worst := map[service]element{} // of the new claims
 	for _, e := range elements {
-		if isClaim(e.set) {
-			port := serviceOf(e.mapping().Key)
-			own[port] = append(own[port], e)
+		if !isClaim(e.set) {
+			continue
+		}
+
+		port := serviceOf(e.mapping().Key)
+		if last, known := worst[port]; !known || compareClaims(last, e) < 0 {
+			worst[port] = e
 		}
 	}
 
+	better := map[netip.Addr][]element{} // by container, because Vacant searches the node
 	for _, c := range claims {
-		beats := slices.ContainsFunc(own[serviceOf(c.mapping().Key)], func(e element) bool { return compareClaims(c, e) < 0 })
-		if beats && ofOthers(c.Comment) && p.Vacant != nil && p.Vacant(c.container()) {
-			dead[c.identity()] = true
+		last, contested := worst[serviceOf(c.mapping().Key)]
+		if contested && ofOthers(c.Comment) && compareClaims(c, last) < 0 {
+			better[c.container()] = append(better[c.container()], c)
 		}
 	}
-	return dead
+
+	var dead []element
+	for container, its := range better {
+		if p.Vacant != nil && p.Vacant(container) {
+			dead = append(dead, its...)
+		}
+	}
+	return identities(dead)
 }
 
 // HasStale reports whether [PortMap.DeleteStale] would remove elements. It may overlap with changes by other handles.
@@ -266,7 +277,7 @@ func (p *PortMap) Check(o Owner, targets ...Target) error {
 // Has reports whether an attachment has claims or tombstones. It may overlap with changes by other handles.
 func (p *PortMap) Has(o Owner) (bool, error) {
 	all, err := p.list(func(s *set) bool { return isClaim(s) || isMapped(s) })
-	return slices.ContainsFunc(all, o.owns), err
+	return slices.ContainsFunc(all, o.filter().elements), err
 }
 
 // Delete removes the mappings of an attachment, even if the reference plugin created them.
@@ -280,7 +291,7 @@ func (p *PortMap) DeleteOwn(o Owner) error {
 	if err := p.dropRecord(o.comment()); err != nil {
 		return err
 	}
-	return p.releasePorts(o.owns)
+	return p.releasePorts(o.filter().elements)
 }
 
 // GC removes the mappings of all attachments of a network, except the valid ones.
