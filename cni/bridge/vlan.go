@@ -5,7 +5,6 @@ import (
 	"encoding/json"
 	"errors"
 	"fmt"
-	"slices"
 
 	"github.com/cnikit/cnikit/cni"
 	"github.com/cnikit/cnikit/cni/netif"
@@ -112,8 +111,13 @@ func (c Config) checkVLANs(port netif.Interface) error {
 		}
 	}
 
+	present := make(map[netif.VLAN]bool, len(has))
+	for _, v := range has {
+		present[v] = true
+	}
+
 	for _, v := range wanted {
-		if !slices.Contains(has, v) {
+		if !present[v] {
 			return fmt.Errorf("the port %q has lost the VLAN %d, or its tagging differs from the configuration",
 				port.Name(), v.ID)
 		}
