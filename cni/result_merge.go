@@ -80,8 +80,14 @@ func (d DNS) Join(other DNS) DNS {
 }
 
 func joinTexts(texts, more []string) []string {
+	seen := make(map[string]bool, len(texts))
+	for _, text := range texts {
+		seen[text] = true
+	}
+
 	for _, text := range more {
-		if !slices.Contains(texts, text) {
+		if !seen[text] {
+			seen[text] = true
 			texts = append(texts, text)
 		}
 	}
@@ -169,29 +175,28 @@ func (r *Result) owners(ifNames []string) []int {
 // part builds one of the results of [Result.Split], still without routes. owners has the part index of each interface
 // in r. An address goes with its interface, or to the first part if it names none.
 func (r *Result) part(partIndex int, owners []int) *Result {
-	part := r.Clone()
+	part := *r
 	part.Interfaces = nil
 	part.IPs = nil
 	part.Routes = nil
 
-	moved := make([]*int, len(owners)) // each interface's index in part, by its index in r
-	whole := r.Clone()
+	moved := map[int]*int{} // each interface's index in part, by its index in r
 	for i, owner := range owners {
 		if owner == partIndex {
-			moved[i] = part.AddInterface(whole.Interfaces[i])
+			moved[i] = part.AddInterface(r.Interfaces[i])
 		}
 	}
 
-	for _, ip := range whole.IPs {
+	for _, ip := range r.IPs {
 		switch index := ip.index(); {
 		case index < 0 && partIndex == 0:
 			part.IPs = append(part.IPs, ip)
-		case index >= 0 && index < len(moved) && moved[index] != nil:
-			ip.Interface = cloneInt(moved[index])
+		case moved[index] != nil:
+			ip.Interface = moved[index]
 			part.IPs = append(part.IPs, ip)
 		}
 	}
-	return part
+	return part.Clone()
 }
 
 // routeOwner returns the index of the part that a route belongs to; see [Result.Split].
