@@ -220,8 +220,9 @@ func (n *node) startAgent() {
 	n.b.Cleanup(func() { require.NoError(n.b, <-ended) })
 }
 
+// newNamespace mounts a namespace as a runtime does. GC would ignore a path below /proc.
 func newNamespace(b *testing.B) *cnitest.Namespace {
-	ns, err := cnitest.NewNamespace()
+	ns, err := cnitest.CreateNamespace(b.TempDir(), "netns")
 	require.NoError(b, err)
 	b.Cleanup(func() { _ = ns.Remove() })
 	return ns
