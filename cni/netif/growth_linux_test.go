@@ -63,7 +63,7 @@ func TestConflictWithinOneCall(t *testing.T) {
 	before, err := pod.Rules()
 	require.NoError(t, err)
 	wide := netif.Rule{Priority: 100, From: netip.MustParsePrefix("0.0.0.0/0")}
-	narrow := netif.Rule{Priority: 100, From: netip.MustParsePrefix("10.1.0.2/32"), To: netip.MustParsePrefix("10.0.0.0/8")}
+	narrow := netif.Rule{Priority: 100, From: parse("10.1.0.2/32")[0], To: parse("10.0.0.0/8")[0]}
 	require.ErrorContains(t, pod.AddRules(narrow, wide), "narrower rule")
 
 	after, err := pod.Rules()
