@@ -50,7 +50,9 @@ func (c Config) buildLayout(allocated *cni.Result) (Layout, error) {
 	if c.DefaultRoute {
 		l.addDefaultRoutes()
 	}
-	l.Siblings = siblingsOf(c.raw, l.IPs)
+	if c.rangeSets != nil {
+		l.Siblings = c.rangeSets().siblingsOf(l.IPs)
+	}
 	if c.Gateway {
 		l.routeSiblings()
 	}

@@ -5,6 +5,7 @@ import (
 	"errors"
 	"fmt"
 	"log/slog"
+	"sync"
 	"time"
 
 	"github.com/cnikit/cnikit/cni"
@@ -47,7 +48,8 @@ type Config struct {
 	ReadyFile, TunnelDevice string // for STATUS; empty: none
 	AddNeedsReady           bool   // ADD checks them, too
 
-	raw []byte // the whole configuration
+	raw       []byte           // the whole configuration
+	rangeSets func() rangeSets // of raw; STATUS asks for each set
 }
 
 // Attachment is one attachment during a command.
@@ -81,6 +83,7 @@ func For[C any](r *cni.Request[C], c Config) (*Attachment, error) {
 	}
 
 	c.raw = r.RawConfig
+	c.rangeSets = sync.OnceValue(func() rangeSets { return indexRangeSets(r.RawConfig) })
 	a := &Attachment{
 		Config: c, Node: node, netns: &r.NetNS, prev: r.PrevResult, Log: r.Log, undo: r.Undo,
 		notify: newNotifier(r, c.Notify),

@@ -23,32 +23,81 @@ func (r configuredRange) gateway() netip.Prefix {
 	return netip.PrefixFrom(gateway, subnet.Bits())
 }
 
-// siblingsOf returns the siblings of addresses in a configuration. It returns none for keys of another form.
-func siblingsOf(config []byte, ips []cni.IP) (siblings []Sibling) {
-	c := rangesOf(config)
-	for _, set := range append(c.RuntimeConfig.IPRanges, c.IPAM.Ranges...) {
-		for _, ip := range ips {
-			has := func(r configuredRange) bool { return r.gateway().Masked() == ip.Address.Masked() }
-			if !slices.ContainsFunc(set, has) {
-				continue
-			}
+// rangeSets has the gateways of each range set, under the subnet of each of its ranges.
+type rangeSets map[netip.Prefix][][]netip.Prefix
 
-			for _, r := range set {
-				if gateway := r.gateway(); gateway.IsValid() && gateway.Addr().Is4() == ip.Address.Addr().Is4() {
-					siblings = append(siblings, Sibling{Of: ip, Gateway: gateway})
-				}
+// indexRangeSets returns the range sets of a configuration. It returns none for keys of another form.
+func indexRangeSets(config []byte) rangeSets {
+	c, sets := rangesOf(config), rangeSets{}
+	for _, set := range append(c.RuntimeConfig.IPRanges, c.IPAM.Ranges...) {
+		var gateways []netip.Prefix
+		subnets := map[netip.Prefix]bool{}
+		for _, r := range set {
+			if gateway := r.gateway(); gateway.IsValid() {
+				gateways = append(gateways, gateway)
+				subnets[gateway.Masked()] = true
+			}
+		}
+
+		for subnet := range subnets {
+			sets[subnet] = append(sets[subnet], gateways)
+		}
+	}
+	return sets
+}
+
+// siblingsOf returns the siblings of addresses.
+func (s rangeSets) siblingsOf(ips []cni.IP) (siblings []Sibling) {
+	own := map[netip.Prefix]bool{}
+	for _, gateway := range gatewaysOf(ips) {
+		own[gateway] = true
+	}
+
+	for _, ip := range ips {
+		for _, gateway := range slices.Concat(s[ip.Address.Masked()]...) {
+			if gateway.Addr().Is4() == ip.Address.Addr().Is4() && !own[gateway] {
+				siblings = append(siblings, Sibling{Of: ip, Gateway: gateway})
 			}
 		}
 	}
+	return siblings
+}
 
-	return slices.DeleteFunc(siblings, func(s Sibling) bool { return slices.Contains(gatewaysOf(ips), s.Gateway) })
+// A prefixSet maps its masked members to true, and the wider prefixes that contain one to false.
+type prefixSet map[netip.Prefix]bool
+
+func (s prefixSet) add(p netip.Prefix) {
+	s[p.Masked()] = true
+	for bits := p.Bits() - 1; bits >= 0; bits-- {
+		wider := netip.PrefixFrom(p.Addr(), bits).Masked()
+		if _, known := s[wider]; known {
+			return
+		}
+		s[wider] = false
+	}
+}
+
+func (s prefixSet) covers(p netip.Prefix) bool {
+	for bits := range p.Bits() + 1 {
+		if s[netip.PrefixFrom(p.Addr(), bits).Masked()] {
+			return true
+		}
+	}
+	return false
+}
+
+func (s prefixSet) overlaps(p netip.Prefix) bool {
+	_, hasMember := s[p.Masked()]
+	return hasMember || s.covers(p)
 }
 
 // otherSubnets returns the subnets of the siblings of an address, without its own subnet and without duplicates.
 func (l *Layout) otherSubnets(ip cni.IP) (subnets []netip.Prefix) {
+	chosen := prefixSet{}
 	for _, s := range l.Siblings {
 		subnet := s.Gateway.Masked()
-		if s.Of.Address == ip.Address && !subnet.Overlaps(ip.Address) && !slices.ContainsFunc(subnets, subnet.Overlaps) {
+		if s.Of.Address == ip.Address && !subnet.Overlaps(ip.Address) && !chosen.overlaps(subnet) {
+			chosen.add(subnet)
 			subnets = append(subnets, subnet)
 		}
 	}
@@ -57,10 +106,19 @@ func (l *Layout) otherSubnets(ip cni.IP) (subnets []netip.Prefix) {
 
 // routeSiblings adds routes through the node to the siblings that no route covers, as without a default route.
 func (l *Layout) routeSiblings() {
+	if len(l.Siblings) == 0 {
+		return
+	}
+
+	routed := prefixSet{}
+	for _, r := range l.Routes {
+		routed.add(r.Dst)
+	}
+
 	for _, ip := range l.IPs {
 		for _, subnet := range l.otherSubnets(ip) {
-			covers := func(r cni.Route) bool { return r.Dst.Bits() <= subnet.Bits() && r.Dst.Overlaps(subnet) }
-			if !slices.ContainsFunc(l.Routes, covers) {
+			if !routed.covers(subnet) {
+				routed.add(subnet)
 				l.Routes = append(l.Routes, cni.Route{Dst: subnet, GW: ip.Gateway})
 			}
 		}
