@@ -34,16 +34,12 @@ const (
 	changes      = 400
 )
 
-// BenchmarkCluster runs cnikit-agent and the source alone beside informers on whole Nodes, each in its own process,
-// on a server with TLS, HTTP/2 and protobuf. It takes two minutes. A latency lasts from the change in the server to the
-// kernel's notice of the route.
+// BenchmarkCluster runs cnikit-agent and the source alone, each in its own process, on a server with TLS, HTTP/2 and
+// protobuf. It takes two minutes. A latency lasts from the change in the server to the kernel's notice of the route.
 func BenchmarkCluster(b *testing.B) {
 	c := newBigCluster(b, clusterSize)
 	agent := c.agent(b)().Process.Pid
-	processes := map[string]int{
-		"agent": agent, "source": c.startReader(b, "source", true), "informer": c.startReader(b, "informer", false),
-		"streaming-informer": c.startReader(b, "informer", true),
-	}
+	processes := map[string]int{"agent": agent, "source": c.startReader(b)}
 	go c.beat(b.Context())
 	for b.Loop() {
 		before := map[string]float64{}
@@ -130,9 +126,9 @@ func (c *bigCluster) agent(b *testing.B, flags ...string) func() *exec.Cmd {
 	}
 }
 
-func (c *bigCluster) startReader(b *testing.B, kind string, streams bool) (pid int) {
-	return c.start(b, exec.Command(testenv.Build(b, "./testdata/reader"), c.kubeconfig, kind),
-		fmt.Sprint(clusterSize, " Nodes"), fmt.Sprint("KUBE_FEATURE_WatchListClient=", streams))
+func (c *bigCluster) startReader(b *testing.B) (pid int) {
+	return c.start(b, exec.Command(testenv.Build(b, "./testdata/reader"), c.kubeconfig),
+		fmt.Sprint(clusterSize, " Nodes"), "KUBE_FEATURE_WatchListClient=true")
 }
 
 func (c *bigCluster) beat(ctx context.Context) {
