@@ -1,6 +1,7 @@
 package conflist
 
 import (
+	"errors"
 	"fmt"
 	"log/slog"
 	"net/netip"
@@ -18,6 +19,9 @@ import (
 
 	"github.com/cnikit/cnikit/cni"
 	"github.com/cnikit/cnikit/cni/portmap"
+	"github.com/cnikit/cnikit/overlay/internal/tunnels"
+	"github.com/cnikit/cnikit/reconcile"
+	"github.com/cnikit/cnikit/reconcile/reconciletest"
 )
 
 var podCIDRs = []netip.Prefix{netip.MustParsePrefix("10.244.1.0/30")}
@@ -284,4 +288,42 @@ func TestThePresentConflistCountsBesideABadTemplate(t *testing.T) {
 	})
 	require.NoError(t, k.CheckExecutables())
 	require.Empty(t, k.UsedBridge())
+}
+
+// An observation makes the agent render the conflist and inspect the whole host.
+func TestANewPeerCausesNoObservation(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		peers := reconciletest.NewFake(map[string]int{})
+		addresses := reconcile.NewTable(tunnels.FilterAddresses, peers, reconcile.TableOptions[string, int]{})
+		rules := reconcile.NewTable(tunnels.FilterRules, reconciletest.NewFake(map[string]int{}),
+			reconcile.TableOptions[string, int]{After: []reconcile.Target{addresses}, Unaffected: true})
+		filter := []reconcile.Target{addresses, rules}
+
+		k, err := NewKeeper(t.Context(), newKeeper(t, "").Settings, slog.New(slog.DiscardHandler), filter)
+		require.NoError(t, err)
+		engine, err := reconcile.New(reconcile.Options{Targets: append(filter, k.Targets()...), Resync: -1})
+		require.NoError(t, err)
+		go func() { _ = engine.Run(t.Context()) }()
+		settle := func() {
+			time.Sleep(time.Minute)
+			synctest.Wait()
+		}
+
+		peers.Fail("b", errors.New("refused"))
+		addresses.Replace(map[string]int{"b": 1})
+		rules.Replace(map[string]int{})
+		k.Set([]byte(made(t, k, Services{})), podCIDRs)
+		settle()
+		require.NoFileExists(t, k.Path(), "the conflist waits for the addresses")
+
+		peers.Fail("b", nil)
+		settle()
+		require.FileExists(t, k.Path())
+
+		addresses.Set("c", 1)
+		settle()
+		round := engine.Status().Round
+		require.Equal(t, 1, round.Applied)
+		require.Zero(t, round.Looks)
+	})
 }

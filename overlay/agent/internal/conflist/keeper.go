@@ -24,6 +24,7 @@ import (
 	"github.com/cnikit/cnikit/ipam/plugin"
 	"github.com/cnikit/cnikit/overlay/agent/internal/host"
 	"github.com/cnikit/cnikit/overlay/agent/internal/text"
+	"github.com/cnikit/cnikit/overlay/internal/tunnels"
 	"github.com/cnikit/cnikit/reconcile"
 )
 
@@ -87,8 +88,13 @@ func NewKeeper(ctx context.Context, s Settings, log *slog.Logger, after []reconc
 		}
 	}
 
+	// The engine observes a target again after each write of one that it waits for, and every new Node writes the
+	// filter's addresses. The conflist still waits for them, because the filter's rules do.
+	perPeer := func(t reconcile.Target) bool { return t.Name() == tunnels.FilterAddresses }
+	after = slices.DeleteFunc(slices.Clone(k.needed), perPeer)
+
 	k.target, err = install.NewFiles("conflist", s.Dir, install.Options{
-		Names: []string{s.Name, s.Name + asideSuffix}, MakeDir: true, Phase: conflistPhase, After: k.needed, Merge: s.merge,
+		Names: []string{s.Name, s.Name + asideSuffix}, MakeDir: true, Phase: conflistPhase, After: after, Merge: s.merge,
 	})
 	return k, err
 }
