@@ -101,10 +101,7 @@ func (f *Backend) senders(self overlay.Peer, hasTunnel bool) (toPorts, toPods []
 // exitLinks returns the links that lead to the internet and to other nodes.
 func (r *routes) exitLinks(n *nodes) []string {
 	all := []string{r.to(firewall.InternetAddress(true)).link, r.to(firewall.InternetAddress(false)).link}
-	for _, p := range slices.Concat(n.samples[tunnelPath], n.samples[directPath]) {
-		all = append(all, r.to(p.Underlay).link)
-	}
-	return all
+	return slices.Concat(all, r.linksTo(n.samples[tunnelPath]), r.linksTo(n.samples[directPath]))
 }
 
 // sortLinks returns the patterns for the links of pods, the links of strangers, and the host's addresses. Unlike

@@ -12,7 +12,6 @@ import (
 
 	"github.com/cnikit/cnikit/internal/kernel/firewall"
 	"github.com/cnikit/cnikit/internal/wait"
-	"github.com/cnikit/cnikit/overlay"
 	"github.com/cnikit/cnikit/reconcile"
 )
 
@@ -129,8 +128,10 @@ func (f *Backend) checkHost() bool {
 // unanswerableAddress returns the node's IPv4 address if remote pods cannot answer it: their replies bypass the tunnel,
 // and a strict rp_filter on the uplink drops them.
 func (f *Backend) unanswerableAddress(n *nodes, r *routes) netip.Addr {
-	strict := func(p overlay.Peer) bool { return r.hasStrictRPFilter(r.to(p.Underlay).link) }
-	if f.translates || f.tunnel.device == "" || !slices.ContainsFunc(n.samples[tunnelPath], strict) {
+	if f.translates || f.tunnel.device == "" {
+		return netip.Addr{}
+	}
+	if !slices.ContainsFunc(r.linksTo(n.samples[tunnelPath]), r.hasStrictRPFilter) {
 		return netip.Addr{}
 	}
 	return n.self.Address(netip.IPv4Unspecified())

@@ -19,6 +19,7 @@ type routes struct {
 	conn  *nl.Conn
 	links map[int]netlink.Link
 	addrs map[int][]nl.LinkAddr
+	exits map[netip.Addr]exit
 }
 
 // withRoutes runs a function in the network namespace.
@@ -30,7 +31,9 @@ func (f *Backend) withRoutes(do func(*routes) error) error {
 		}
 		defer conn.Close()
 
-		return do(&routes{conn: conn, links: map[int]netlink.Link{}, addrs: map[int][]nl.LinkAddr{}})
+		return do(&routes{
+			conn: conn, links: map[int]netlink.Link{}, addrs: map[int][]nl.LinkAddr{}, exits: map[netip.Addr]exit{},
+		})
 	})
 }
 
@@ -87,17 +90,22 @@ func (r *routes) allLinks(ctx context.Context) (all []link, err error) {
 
 // to looks up the unicast route to an address.
 func (r *routes) to(addr netip.Addr) exit {
-	found, err := r.conn.RouteTo(addr)
-	if err != nil || len(found) == 0 || found[0].Type != unix.RTN_UNICAST {
-		return exit{}
+	if known, ok := r.exits[addr]; ok {
+		return known
 	}
-	return exit{r.name(found[0].LinkIndex), inet.Addr(found[0].Src)}
+
+	var e exit
+	if found, err := r.conn.BriefRouteTo(addr); err == nil && found.Type == unix.RTN_UNICAST {
+		e = exit{r.name(found.Link), found.Src}
+	}
+	r.exits[addr] = e
+	return e
 }
 
 // isLocal reports whether the kernel has a route to addr that is not unicast, as it does for the host's own addresses.
 func (r *routes) isLocal(addr netip.Addr) bool {
-	found, err := r.conn.RouteTo(addr)
-	return err == nil && len(found) > 0 && found[0].Type != unix.RTN_UNICAST
+	found, err := r.conn.BriefRouteTo(addr)
+	return err == nil && found.Type != unix.RTN_UNICAST
 }
 
 func (r *routes) linkHas(name string, addr netip.Addr) bool {
@@ -117,21 +125,20 @@ func (r *routes) outward(n *nodes, inside linkTest) (all []route, count int, err
 
 	var hops []hop
 	withSource := map[int]bool{}
-	_, err = r.conn.RoutesWhere(nil, 0, netlink.FAMILY_ALL, func(k netlink.Route) bool {
-		to := destination(k)
-		cidr, toPods := n.podCIDR(to.Addr())
+	err = r.conn.EachMainRoute(func(k *nl.Route) {
+		cidr, toPods := n.podCIDR(k.Dst.Addr())
 		count++
-		inPodCIDR := toPods && cidr.Bits() <= to.Bits()
-		if k.Type != unix.RTN_UNICAST || inPodCIDR || to.Addr().IsLinkLocalUnicast() || len(hops) > maxRoutes {
-			return false
+		inPodCIDR := toPods && cidr.Bits() <= k.Dst.Bits()
+		if k.Type != unix.RTN_UNICAST || inPodCIDR || k.Dst.Addr().IsLinkLocalUnicast() || len(hops) > maxRoutes {
+			return
 		}
 
-		for _, h := range append(k.MultiPath, &netlink.NexthopInfo{LinkIndex: k.LinkIndex, Gw: k.Gw}) {
-			found := route{sourceRoute: sourceRoute{To: to, Source: inet.Addr(k.Src)}, metric: k.Priority}
-			hops = append(hops, hop{route: found, index: h.LinkIndex, via: inet.Addr(h.Gw)})
-			withSource[h.LinkIndex] = withSource[h.LinkIndex] || k.Src != nil
+		found := route{sourceRoute: sourceRoute{To: k.Dst, Source: k.Src}, metric: k.Metric}
+		gateways := append(k.PathGateways, k.Gateway)
+		for i, index := range append(k.Paths, k.Link) {
+			hops = append(hops, hop{route: found, index: index, via: gateways[i]})
+			withSource[index] = withSource[index] || k.Src.IsValid()
 		}
-		return false // hops has all that we need from the route
 	})
 	if err != nil || len(hops) > maxRoutes {
 		return nil, count, err
@@ -146,7 +153,7 @@ func (r *routes) outward(n *nodes, inside linkTest) (all []route, count int, err
 			continue
 		}
 
-		if !h.via.IsValid() {
+		if h.via.BitLen() != h.To.Addr().BitLen() { // no gateway, or one of the other family
 			h.via = h.To.Addr()
 		}
 		if !h.Source.IsGlobalUnicast() || h.Source == masqueradeAddress(r.addresses(h.index), h.via) {
@@ -155,16 +162,6 @@ func (r *routes) outward(n *nodes, inside linkTest) (all []route, count int, err
 		all = append(all, h.route)
 	}
 	return all, count, nil
-}
-
-func destination(r netlink.Route) netip.Prefix {
-	switch dst := inet.Prefix(r.Dst); {
-	case dst.Bits() > 0:
-		return dst
-	case r.Family == netlink.FAMILY_V4:
-		return netip.PrefixFrom(netip.IPv4Unspecified(), 0)
-	}
-	return netip.PrefixFrom(netip.IPv6Unspecified(), 0)
 }
 
 // masqueradeAddress returns the address that masquerading selects on a link for a next hop, if that is certain.

@@ -47,7 +47,11 @@ func (b *Bulk) Writes() uint64 { return b.writes.Load() }
 
 // dump passes the body of each entry to take, which must not keep it.
 func (b *Bulk) dump(object string, kind uint16, request []byte, take func([]byte)) error {
-	err := b.scan(kind, unix.NLM_F_DUMP, request, take)
+	return dumpError(object, b.scan(kind, unix.NLM_F_DUMP, request, take))
+}
+
+// dumpError converts the result of a dump to an error of this package.
+func dumpError(object string, err error) error {
 	if errors.Is(err, nlmsg.ErrChanged) {
 		err = ErrPartial
 	}

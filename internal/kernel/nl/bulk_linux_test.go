@@ -2,7 +2,9 @@ package nl_test
 
 import (
 	"errors"
+	"fmt"
 	"io/fs"
+	"net"
 	"net/netip"
 	"testing"
 
@@ -60,6 +62,35 @@ func TestBulkReportsEachResult(t *testing.T) {
 	b.Close()
 	require.ErrorIs(t, b.WriteRoutes(nl.Add, all)[999], fs.ErrClosed)
 	require.ErrorIs(t, b.EachNeighbor(0, link, nil), fs.ErrClosed)
+}
+
+func TestBriefRoutesHaveTheirNextHops(t *testing.T) {
+	c, _, link := bulk(t)
+	own, err := netlink.ParseAddr("192.0.2.1/24")
+	require.NoError(t, err)
+	_, dst, _ := net.ParseCIDR("198.51.100.0/24")
+	hops := []*netlink.NexthopInfo{
+		{LinkIndex: link, Gw: net.IP{192, 0, 2, 2}}, {LinkIndex: link, Gw: net.IP{192, 0, 2, 3}},
+	}
+	require.NoError(t, c.AddAddr(byName("vx"), own))
+	require.NoError(t, c.AddRoute(&netlink.Route{Dst: dst, MultiPath: hops}))
+
+	gateways := map[string]string{}
+	require.NoError(t, c.EachMainRoute(func(r *nl.Route) { gateways[r.Dst.String()] = fmt.Sprint(r.PathGateways) }))
+	require.Equal(t, map[string]string{"192.0.2.0/24": "[]", "198.51.100.0/24": "[192.0.2.2 192.0.2.3]"}, gateways)
+
+	found, err := c.BriefRouteTo(netip.MustParseAddr("198.51.100.7"))
+	require.NoError(t, err)
+	require.Equal(t, []any{unix.RTN_UNICAST, link, "192.0.2.1"}, []any{found.Type, found.Link, found.Src.String()})
+
+	found, err = c.BriefRouteTo(netip.MustParseAddr("192.0.2.1"))
+	require.NoError(t, err)
+	require.Equal(t, unix.RTN_LOCAL, found.Type)
+
+	for _, unroutable := range []netip.Addr{netip.MustParseAddr("203.0.113.1"), {}} {
+		_, err = c.BriefRouteTo(unroutable)
+		require.ErrorIs(t, err, nl.ErrNotFound, unroutable)
+	}
 }
 
 // The foreign event follows more own events than one Receive reads.

@@ -30,7 +30,8 @@ type Route struct {
 	Encapsulated bool
 	Tuned        bool // has metrics besides a locked MTU
 	Table        int
-	Paths        []int // the links of a multipath route
+	Paths        []int        // the links of a multipath route
+	PathGateways []netip.Addr // for each of Paths, its gateway in the family of Dst, if it has one
 }
 
 func (r Route) String() string {
@@ -47,11 +48,15 @@ func (r Route) String() string {
 // EachRoute calls take for each route of a family (AF_INET or AF_INET6) in a table; see [ErrPartial].
 // The route is overwritten after the call.
 func (b *Bulk) EachRoute(family, table int, take func(*Route)) error {
+	return dumpError("routes", b.scanRoutes(family, table, take))
+}
+
+func (s *socket) scanRoutes(family, table int, take func(*Route)) error {
 	request := make([]byte, unix.SizeofRtMsg)
 	request[0] = byte(family)
 
 	var r Route
-	return b.dump("routes", unix.RTM_GETROUTE, putInt(request, unix.RTA_TABLE, table), func(m []byte) {
+	return s.scan(unix.RTM_GETROUTE, unix.NLM_F_DUMP, putInt(request, unix.RTA_TABLE, table), func(m []byte) {
 		if r.decode(m) && int(m[0]) == family && r.Table == table {
 			take(&r)
 		}
@@ -89,19 +94,19 @@ func (b *Bulk) RouteFor(dst, src netip.Addr) (Route, error) {
 }
 
 // getRoute looks up a route, like "ip route get dst from src". flags are the request's RTM_F_* flags.
-func (b *Bulk) getRoute(dst, src netip.Addr, flags uint32) (r Route, refused error) {
-	b.mu.Lock()
-	defer b.mu.Unlock()
+func (s *socket) getRoute(dst, src netip.Addr, flags uint32) (r Route, refused error) {
+	s.mu.Lock()
+	defer s.mu.Unlock()
 
-	b.sock.Queue(unix.RTM_GETROUTE, unix.NLM_F_ACK, func(out []byte) []byte {
+	s.sock.Queue(unix.RTM_GETROUTE, unix.NLM_F_ACK, func(out []byte) []byte {
 		out = append(out, addressFamily(dst), byte(dst.BitLen()), byte(src.BitLen()), 0, 0, 0, 0, 0)
 		out = binary.NativeEndian.AppendUint32(out, flags)
 		return putAddr(putAddr(out, unix.RTA_DST, dst), unix.RTA_SRC, src)
 	})
 
-	err := b.sock.Exchange(func(m nlmsg.Message) {
+	err := s.sock.Exchange(func(m nlmsg.Message) {
 		switch {
-		case m.Seq != b.sock.Seq:
+		case m.Seq != s.sock.Seq:
 		case m.Final():
 			refused = m.Err()
 		default:
@@ -196,14 +201,20 @@ func (r *Route) decode(m []byte) bool {
 		case unix.RTA_METRICS:
 			r.decodeMetrics(value)
 		case unix.RTA_MULTIPATH:
-			for _, hop := range value.All() { // struct rtnexthop begins with its length, as an attribute does
-				r.Paths = append(r.Paths, int32At(hop, 0))
-			}
+			r.decodePaths(value)
 		}
 	}
 
 	r.Dst = netip.PrefixFrom(dst, int(m[1]))
 	return flags&unix.RTM_F_CLONED == 0
+}
+
+func (r *Route) decodePaths(paths nlmsg.Attrs) {
+	for _, hop := range paths.All() { // struct rtnexthop begins with its length, as an attribute does
+		attrs := hop[min(4, len(hop)):] // they follow the link's index
+		gateway, _ := netip.AddrFromSlice(attrs.Get(unix.RTA_GATEWAY))
+		r.Paths, r.PathGateways = append(r.Paths, int32At(hop, 0)), append(r.PathGateways, gateway)
+	}
 }
 
 func (r *Route) decodeMetrics(metrics []byte) {

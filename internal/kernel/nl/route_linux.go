@@ -90,6 +90,36 @@ func (c *Conn) RouteTo(addr netip.Addr) ([]netlink.Route, error) {
 	})
 }
 
+// BriefRouteTo is [Conn.RouteTo] for callers that poll: it takes a fraction of the time.
+func (c *Conn) BriefRouteTo(addr netip.Addr) (r Route, err error) {
+	err = c.exchange(func() (err error) {
+		if !addr.IsValid() { // the kernel would look up the unspecified address
+			return ErrNotFound
+		}
+		r, err = c.raw.getRoute(addr.Unmap(), netip.Addr{}, 0)
+		return err
+	})
+	if err != nil {
+		return Route{}, &Error{Op: "look up", Object: "route to " + addr.String(), Err: err}
+	}
+	return r, nil
+}
+
+// EachMainRoute is [Bulk.EachRoute] for the main table in both families. It repeats an interrupted dump, so take may
+// see a route again. take must not use c.
+func (c *Conn) EachMainRoute(take func(*Route)) error {
+	var errs []error
+	for _, family := range []int{unix.AF_INET, unix.AF_INET6} {
+		_, err := dump(c, "list", "routes", func() ([]Route, error) {
+			return nil, c.raw.scanRoutes(family, unix.RT_TABLE_MAIN, take)
+		})
+		if !absent(err) { // a missing table is empty
+			errs = append(errs, err)
+		}
+	}
+	return errors.Join(errs...)
+}
+
 // AddRoute adds a route. If a route with the same destination, table, type of service and
 // metric exists, the error matches [ErrExists].
 func (c *Conn) AddRoute(r *netlink.Route) error {
