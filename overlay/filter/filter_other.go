@@ -19,7 +19,7 @@ func lacksFIB() bool { return true }
 
 func changeBlindly(*nft.Conn, []member, bool) error { return errors.ErrUnsupported }
 
-func (t *table) members() (map[member]struct{}, error) { return nil, errors.ErrUnsupported }
+func readMembers(*nft.Conn) (map[member]struct{}, error) { return nil, errors.ErrUnsupported }
 
 func (t *table) hasMembers(group) (bool, error) { return false, errors.ErrUnsupported }
 
@@ -33,7 +33,7 @@ func (t *table) clients() ([]nft.Range, error) { return nil, errors.ErrUnsupport
 
 func (t *table) setClients([]nft.Range) error { return errors.ErrUnsupported }
 
-func (t *table) drops() (Drops, error) { return Drops{}, errors.ErrUnsupported }
+func readDrops(*nft.Conn) (Drops, error) { return Drops{}, errors.ErrUnsupported }
 
 func (t *table) isMissing() (bool, error) { return false, errors.ErrUnsupported }
 

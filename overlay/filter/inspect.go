@@ -37,8 +37,8 @@ type Drops struct {
 // Drops reads the counters from the kernel. They are 0 without the rules.
 func (f *Backend) Drops() (Drops, error) {
 	var d Drops
-	err := f.open(layout{}, func(t *table) (err error) {
-		d, err = t.drops()
+	err := f.keeper.Do(func(conn *nft.Conn) (err error) {
+		d, err = readDrops(conn)
 		return err
 	})
 

@@ -23,8 +23,8 @@ type members struct {
 
 // Observe implements [reconcile.Store].
 func (s *members) Observe(context.Context) (seen map[member]struct{}, err error) {
-	err = s.backend.open(layout{}, func(t *table) (err error) {
-		seen, err = t.members()
+	err = s.backend.keeper.Do(func(conn *nft.Conn) (err error) {
+		seen, err = readMembers(conn)
 		return err
 	})
 	s.displaced = s.displaced && err != nil

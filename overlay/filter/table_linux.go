@@ -73,12 +73,12 @@ func (t *table) isMissing() (bool, error) {
 	return err == nil && !header.Exists, err
 }
 
-// members returns all members of the groups.
-func (t *table) members() (map[member]struct{}, error) {
+// readMembers returns all members of the groups.
+func readMembers(conn *nft.Conn) (map[member]struct{}, error) {
 	found, count := map[group][]nft.Range{}, 0
 	for _, g := range groups() {
 		for _, f := range ruleset.Families() {
-			elements, err := t.Conn.Elements(g.set(f))
+			elements, err := conn.Elements(g.set(f))
 			if err != nil {
 				return nil, err
 			}
@@ -143,7 +143,7 @@ func (t *table) change(members []member, remove bool) (displaced bool, _ error) 
 		stale := there == nil
 		err := ruleset.Change(t.Conn, func(b *nft.Batch) (err error) {
 			if stale {
-				if there, err = t.members(); err != nil {
+				if there, err = readMembers(t.Conn); err != nil {
 					return err
 				}
 			}
@@ -243,35 +243,35 @@ func (t *table) setUplinks(names []string) error {
 	return b.Commit()
 }
 
-// drops reads the counters. A missing table has not dropped packets.
-func (t *table) drops() (d Drops, err error) {
-	rules, err := t.Conn.Rules("")
+// readDrops reads the counters. A missing table has not dropped packets.
+func readDrops(conn *nft.Conn) (d Drops, err error) {
+	counted, err := conn.PacketsByComment()
 	if err != nil {
 		return d, err
 	}
 
-	for _, r := range rules {
-		switch r.Comment {
+	for comment, packets := range counted {
+		switch comment {
 		case dropUnknownSources, dropGuests, dropRedirected, dropForgedPods:
-			d.OfUnknownSources += r.Packets()
+			d.OfUnknownSources += packets
 		case dropUntranslated:
-			d.OfClients += r.Packets()
+			d.OfClients += packets
 		default:
-			d.OfPods += r.Packets()
+			d.OfPods += packets
 		}
 	}
 
-	if d.Sources, err = t.recordedSources(unknownSourcesSet); err != nil {
+	if d.Sources, err = recordedSources(conn, unknownSourcesSet); err != nil {
 		return d, err
 	}
-	d.Untranslated, err = t.recordedSources(untranslatedSet)
+	d.Untranslated, err = recordedSources(conn, untranslatedSet)
 	return d, err
 }
 
 // recordedSources returns the addresses in the IPv4 and IPv6 sets with a name prefix, sorted.
-func (t *table) recordedSources(sets string) (all []netip.Addr, err error) {
+func recordedSources(conn *nft.Conn, sets string) (all []netip.Addr, err error) {
 	for _, f := range ruleset.Families() {
-		elements, err := t.Conn.Elements(sets + f.Name)
+		elements, err := conn.Elements(sets + f.Name)
 		if err != nil {
 			return nil, err
 		}

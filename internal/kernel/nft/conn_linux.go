@@ -238,6 +238,20 @@ func (c *Conn) Rules(chain string) (rules []Rule, _ error) {
 	return rules, err
 }
 
+// PacketsByComment returns the packets that the table's rules have counted, summed by the rules' comments. It is
+// cheaper than [Conn.Rules], which computes a digest of each rule.
+func (c *Conn) PacketsByComment() (map[string]uint64, error) {
+	got, err := c.List(unix.NFT_MSG_GETRULE)
+	counted := map[string]uint64{}
+	for _, o := range got {
+		packets := Rule{expressions: Expr(o.Get(unix.NFTA_RULE_EXPRESSIONS))}.Packets()
+		if packets > 0 && o.Get(unix.NFTA_RULE_TABLE).Text() == c.Name { // some kernels list all
+			counted[commentOf(o.Get(unix.NFTA_RULE_USERDATA))] += packets
+		}
+	}
+	return counted, err
+}
+
 // HasRules reports whether a table in the namespace of the calling thread is not dormant, and each of these chains has
 // a rule.
 func HasRules(family byte, table string, chains ...string) (bool, error) {
