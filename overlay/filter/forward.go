@@ -12,6 +12,7 @@ import (
 	"github.com/cnikit/cnikit/internal/advice"
 	"github.com/cnikit/cnikit/internal/codes"
 	"github.com/cnikit/cnikit/internal/kernel/firewall"
+	"github.com/cnikit/cnikit/internal/kernel/nft"
 	"github.com/cnikit/cnikit/internal/kernel/nl"
 	"github.com/cnikit/cnikit/internal/wait"
 	"github.com/cnikit/cnikit/reconcile"
@@ -98,6 +99,10 @@ func (f *Backend) admits(ctx context.Context, want forwardState) (right bool, er
 	return right, err
 }
 
+// forwardInterval is short, because pods are cut off until the rules are back. It is a multiple of the interval at
+// which nftables is polled, so that it causes no further wake-ups.
+const forwardInterval = 400 * time.Millisecond
+
 // watchForward triggers a repair when the host's rules, its links or the nodes have changed, until ctx ends.
 func (f *Backend) watchForward(ctx context.Context, trigger func(...reconcile.Target)) error {
 	check := func(ctx context.Context) {
@@ -107,7 +112,8 @@ func (f *Backend) watchForward(ctx context.Context, trigger func(...reconcile.Ta
 	}
 
 	poll := func(ctx context.Context) error {
-		for wait.Tick(ctx, tick/2) { // pods are cut off until the rules are back
+		defer f.holdForwardSocket()()
+		for wait.Tick(ctx, forwardInterval) {
 			check(ctx)
 		}
 		return nil
@@ -128,6 +134,30 @@ func (f *Backend) watchForward(ctx context.Context, trigger func(...reconcile.Ta
 	}
 
 	return wait.Together(ctx, poll, followLinks)
+}
+
+// holdForwardSocket gives the checks a socket until release is called, because opening one costs more than the rest of
+// a check that finds nothing new.
+func (f *Backend) holdForwardSocket() (release func()) {
+	var conn *nft.Conn
+	err := f.inNetNS(func() (err error) {
+		conn, err = nft.Open(nil, familyInet, "")
+		return err
+	})
+	if err != nil { // each check tries by itself, and the target reports the error
+		return func() {}
+	}
+
+	use := func(c *nft.Conn) {
+		f.forwardCheck.mu.Lock()
+		defer f.forwardCheck.mu.Unlock()
+		f.forwardCheck.cache.Conn = c
+	}
+	use(conn)
+	return func() {
+		use(nil)
+		conn.Close()
+	}
 }
 
 // admissionLost reports whether the rules were correct and no longer are. The engine retries a failed repair itself.

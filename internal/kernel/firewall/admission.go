@@ -2,6 +2,7 @@ package firewall
 
 import (
 	"net/netip"
+	"slices"
 
 	"github.com/cnikit/cnikit/internal/kernel/nft"
 )
@@ -18,6 +19,11 @@ type Admission struct {
 	Senders *Senders
 }
 
+func (a Admission) equal(o Admission) bool {
+	return a.Tunnel == o.Tunnel && a.Senders == o.Senders && slices.Equal(a.PodCIDRs, o.PodCIDRs) &&
+		slices.Equal(a.PodLinks, o.PodLinks) && slices.Equal(a.Uplinks, o.Uplinks) && slices.Equal(a.Addresses, o.Addresses)
+}
+
 // Senders returns the addresses of other nodes and their pods, as after [nft.Merge]: those that may use all DNAT, such
 // as host ports, and those that may reach pods without the tunnel. Only a closed host needs them. Admissions with
 // different pointers differ.
@@ -27,6 +33,9 @@ type Senders func() (toPorts, toPods []nft.Range)
 type AdmitCache struct {
 	Cache
 	Opened []Opening // as of the last call
+
+	// Conn may be set by a caller that polls. While the ruleset is unchanged, Admits then opens no socket of its own.
+	Conn *nft.Conn
 
 	// Untouched is true if the last call found our rules as they were when they were last right. If they must change
 	// nevertheless, that is because the host's own rules or the nodes have.

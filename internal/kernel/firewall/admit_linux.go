@@ -6,7 +6,6 @@ import (
 	"errors"
 	"fmt"
 	"net/netip"
-	"reflect"
 	"slices"
 	"strings"
 	"time"
@@ -35,6 +34,13 @@ const (
 
 // Admits reports whether [Firewall.Admit] would leave the rules as they are.
 func (f *Firewall) Admits(cache *AdmitCache, owner string, a Admission) (bool, error) {
+	if cache.Conn != nil {
+		if generation, err := cache.Conn.Generation(); err == nil && cache.knows(generation, a) {
+			cache.Rest = 0
+			return cache.admitted, nil
+		}
+	}
+
 	s, err := newReader()
 	if err != nil {
 		return false, fmt.Errorf("read firewall: %w", err)
@@ -42,7 +48,7 @@ func (f *Firewall) Admits(cache *AdmitCache, owner string, a Admission) (bool, e
 	defer s.close()
 	defer func() { cache.Rest = time.Duration(s.work) * restPerObject }()
 
-	if cache.validAt(s.generation) && !cache.missesLegacy() && reflect.DeepEqual(cache.admission, a) {
+	if cache.knows(s.generation, a) {
 		return cache.admitted, nil
 	}
 
@@ -58,6 +64,11 @@ func (f *Firewall) Admits(cache *AdmitCache, owner string, a Admission) (bool, e
 		cache.placed = cache.wanted
 	}
 	return cache.admitted, nil
+}
+
+// knows reports whether the last result still holds.
+func (cache *AdmitCache) knows(generation uint32, a Admission) bool {
+	return cache.validAt(generation) && cache.admission.equal(a) && !cache.missesLegacy()
 }
 
 // missesLegacy reports whether iptables-legacy has got its first chains since the last reading.

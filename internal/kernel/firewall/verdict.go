@@ -55,7 +55,7 @@ type Result struct {
 	Blocks     []Block
 	DNAT, SNAT string // a chain that may translate the packet, if any
 
-	risks []int // for each peer; 0: the packet certainly passes
+	risks []int // for each peer; 0: the packet certainly passes. It is nil without any chain, and may be shared.
 }
 
 // Safer reports whether the packet is more likely to pass than another packet with the same peers, for at
