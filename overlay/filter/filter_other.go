@@ -19,7 +19,7 @@ func lacksFIB() bool { return true }
 
 func changeBlindly(*nft.Conn, []member, bool) error { return errors.ErrUnsupported }
 
-func readMembers(*nft.Conn) (map[member]struct{}, error) { return nil, errors.ErrUnsupported }
+func readMembers(*nft.Conn, int) (map[member]struct{}, error) { return nil, errors.ErrUnsupported }
 
 func (t *table) hasMembers(group) (bool, error) { return false, errors.ErrUnsupported }
 

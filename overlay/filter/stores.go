@@ -15,6 +15,7 @@ import (
 // members is the store of the addresses in the sets of the rules.
 type members struct {
 	backend *Backend
+	count   int // of the members at the last observation
 
 	// displaced is true if a write since the last observation may have removed members that overlap new ones.
 	// Deleting such a member without reading the set could remove the endpoints of the ranges that replaced it.
@@ -24,9 +25,10 @@ type members struct {
 // Observe implements [reconcile.Store].
 func (s *members) Observe(context.Context) (seen map[member]struct{}, err error) {
 	err = s.backend.keeper.Do(func(conn *nft.Conn) (err error) {
-		seen, err = readMembers(conn)
+		seen, err = readMembers(conn, s.count)
 		return err
 	})
+	s.count = len(seen)
 	s.displaced = s.displaced && err != nil
 	return seen, err
 }

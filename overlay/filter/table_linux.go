@@ -73,27 +73,43 @@ func (t *table) isMissing() (bool, error) {
 	return err == nil && !header.Exists, err
 }
 
-// readMembers returns all members of the groups.
-func readMembers(conn *nft.Conn) (map[member]struct{}, error) {
-	found, count := map[group][]nft.Range{}, 0
+// readMembers returns all members of the groups. Pass their expected number, because a growing map would cost more than
+// the dumps.
+func readMembers(conn *nft.Conn, expected int) (map[member]struct{}, error) {
+	all := make(map[member]struct{}, expected)
 	for _, g := range groups() {
 		for _, f := range ruleset.Families() {
-			elements, err := conn.Elements(g.set(f))
+			var err error
+			if g.hasRanges() {
+				err = eachRange(conn, g.set(f), func(r nft.Range) { all[member{g, r}] = struct{}{} })
+			} else {
+				err = eachAddress(conn, g.set(f), func(a netip.Addr) { all[singleMember(g, a)] = struct{}{} })
+			}
 			if err != nil {
 				return nil, err
 			}
-			found[g] = append(found[g], decodeRanges(elements, g.hasRanges())...)
-			count += len(elements)
-		}
-	}
-
-	all := make(map[member]struct{}, count) // a growing map would cost more than the dumps
-	for g, ranges := range found {
-		for _, r := range ranges {
-			all[member{g, r}] = struct{}{}
 		}
 	}
 	return all, nil
+}
+
+// eachAddress passes the elements of a set of single addresses to take.
+func eachAddress(conn *nft.Conn, set string, take func(netip.Addr)) error {
+	keys, err := conn.Keys(set)
+	for key := range keys {
+		addr, _ := netip.AddrFromSlice(key)
+		take(addr)
+	}
+	return err
+}
+
+// eachRange passes the ranges of an interval set to take.
+func eachRange(conn *nft.Conn, set string, take func(nft.Range)) error {
+	elements, err := conn.Elements(set)
+	for _, r := range decodeRanges(elements) {
+		take(r)
+	}
+	return err
 }
 
 // hasMembers reports whether a group has a member for IPv4.
@@ -102,18 +118,9 @@ func (t *table) hasMembers(g group) (bool, error) {
 	return len(elements) > 0, err
 }
 
-// decodeRanges converts set elements to ranges. In an interval set, a range has an element for its first address and
-// one just past its last, unless it ends at the family's last address. In other sets each element is one address.
-func decodeRanges(elements []nft.Element, intervals bool) (all []nft.Range) {
-	all = slices.Grow(all, len(elements))
-	if !intervals {
-		for _, e := range elements {
-			addr, _ := netip.AddrFromSlice(e.Key)
-			all = append(all, nft.Range{First: addr, Last: addr})
-		}
-		return all
-	}
-
+// decodeRanges converts the elements of an interval set. A range has an element for its first address and one just past
+// its last, unless it ends at the family's last address.
+func decodeRanges(elements []nft.Element) (all []nft.Range) {
 	slices.SortFunc(elements, func(a, b nft.Element) int {
 		if order := bytes.Compare(a.Key, b.Key); order != 0 || !a.Behind {
 			return cmp.Or(order, 1)
@@ -143,7 +150,7 @@ func (t *table) change(members []member, remove bool) (displaced bool, _ error) 
 		stale := there == nil
 		err := ruleset.Change(t.Conn, func(b *nft.Batch) (err error) {
 			if stale {
-				if there, err = readMembers(t.Conn); err != nil {
+				if there, err = readMembers(t.Conn, len(there)); err != nil {
 					return err
 				}
 			}
@@ -271,12 +278,8 @@ func readDrops(conn *nft.Conn) (d Drops, err error) {
 // recordedSources returns the addresses in the IPv4 and IPv6 sets with a name prefix, sorted.
 func recordedSources(conn *nft.Conn, sets string) (all []netip.Addr, err error) {
 	for _, f := range ruleset.Families() {
-		elements, err := conn.Elements(sets + f.Name)
-		if err != nil {
+		if err := eachAddress(conn, sets+f.Name, func(a netip.Addr) { all = append(all, a) }); err != nil {
 			return nil, err
-		}
-		for _, r := range decodeRanges(elements, false) { // not an interval set
-			all = append(all, r.First)
 		}
 	}
 

@@ -43,6 +43,18 @@ func (c *Conn) Elements(set string) ([]Element, error) {
 	return decodeElements(lists...), err
 }
 
+// Keys is [Conn.Elements] for a large set without ranges. It yields only the keys, so it needs far less memory.
+func (c *Conn) Keys(set string) (iter.Seq[[]byte], error) {
+	lists, err := c.List(unix.NFT_MSG_GETSETELEM, setName(set))
+	return func(yield func([]byte) bool) {
+		for element := range eachElement(lists) {
+			if !yield(decodeElement(element).Key) {
+				return
+			}
+		}
+	}, err
+}
+
 // Find returns the element that a packet with this key matches. Its cost does not depend on the size of the set.
 func (c *Conn) Find(set string, key []byte) ([]Element, error) {
 	request, _ := encodeElements([]Element{{Key: key}})
