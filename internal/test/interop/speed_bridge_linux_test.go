@@ -25,7 +25,7 @@ import (
 type scenario struct {
 	name       string
 	fs         string // of the leases
-	masquerade bool
+	masquerade string // the reference plugin's backend, which it would otherwise probe for; "": no masquerading
 	dualStack  bool
 	pods       int // that are attached already
 }
@@ -44,7 +44,8 @@ func BenchmarkBesideBridge(b *testing.B) {
 	scenarios := []scenario{
 		{name: "plain", fs: "tmpfs"},
 		{name: "disk", fs: "disk"},
-		{name: "ipMasq", fs: "tmpfs", masquerade: true},
+		{name: "ipMasq", fs: "tmpfs", masquerade: "iptables"},
+		{name: "ipMasq-nftables", fs: "tmpfs", masquerade: "nftables"},
 		{name: "500-pods", fs: "tmpfs", pods: 500},
 	}
 	var all []measurement
@@ -203,11 +204,12 @@ func (s scenario) node(b *testing.B, paths map[string]string, name string) plugi
 		ranges = `"ranges":[[{` + ranges + `}],[{"subnet":"fd00:1::/64"}]]`
 	}
 
-	return pluginNode{
-		ns: newNS(b), path: paths[name], leases: leases,
-		keys: fmt.Sprintf(`"cniVersion":"1.0.0","name":"pods","type":"bridge","isGateway":true,"ipMasq":%t,
-		"ipam":{"type":%q,"dataDir":%q,%s}`, s.masquerade, ipam, leases, ranges),
+	keys := fmt.Sprintf(`"cniVersion":"1.0.0","name":"pods","type":"bridge","isGateway":true,
+		"ipam":{"type":%q,"dataDir":%q,%s}`, ipam, leases, ranges)
+	if s.masquerade != "" {
+		keys += fmt.Sprintf(`,"ipMasq":true,"ipMasqBackend":%q`, s.masquerade)
 	}
+	return pluginNode{ns: newNS(b), path: paths[name], leases: leases, keys: keys}
 }
 
 // fill creates the bridge, and attaches containers that stay.
