@@ -2,11 +2,11 @@ package policy
 
 import (
 	"cmp"
+	"encoding/binary"
 	"fmt"
 	"maps"
 	"net/netip"
 	"slices"
-	"strconv"
 )
 
 // The compiler turns the objects of a cluster into the [Rules] of one node. These map each isolated pod IP, for each
@@ -192,25 +192,34 @@ func (x *index) classify() {
 }
 
 // selectingPolicies returns the policies that have allow rules for a pod, sorted by name, and whether any policy
-// isolates it. A nil pod has unknown labels, so every policy isolates it and none allows it anything.
+// isolates it.
 func (x *index) selectingPolicies(policies map[string]*Policy, pod *Pod, d direction) (found []*Policy, isolated bool) {
 	for _, p := range policies {
-		if p.isolation(d) == nil {
-			continue
-		}
-		if pod == nil {
-			return nil, true
-		}
-
-		valid, matches := x.selections.apply(p.Pods, pod.Labels)
-		isolated = isolated || matches || !valid
-		if valid && matches && len(p.isolation(d).Allow) > 0 {
+		isolates, selects := x.applyPolicy(p, pod, d)
+		isolated = isolated || isolates
+		if selects && len(p.isolation(d).Allow) > 0 {
 			found = append(found, p)
 		}
 	}
 
-	slices.SortFunc(found, func(a, b *Policy) int { return cmp.Compare(a.Name, b.Name) })
+	slices.SortFunc(found, byPolicyName)
 	return found, isolated
+}
+
+func byPolicyName(a, b *Policy) int { return cmp.Compare(a.Name, b.Name) }
+
+// applyPolicy reports whether a policy isolates a pod in a direction, and whether its allow rules apply to the pod.
+// A nil pod has unknown labels, so every policy isolates it and none allows it anything.
+func (x *index) applyPolicy(p *Policy, pod *Pod, d direction) (isolates, selects bool) {
+	switch {
+	case p.isolation(d) == nil:
+		return false, false
+	case pod == nil:
+		return true, false
+	}
+
+	valid, matches := x.selections.apply(p.Pods, pod.Labels)
+	return matches || !valid, matches && valid
 }
 
 // key identifies the class: pod IPs with the same key can share a chain.
@@ -218,7 +227,7 @@ func (c *class) key(namespace string) string {
 	key := fmt.Appendf(nil, "%v %q", c.direction, namespace)
 	hasNamedPorts := false
 	for _, d := range c.drafts {
-		key = strconv.AppendQuote(key, d.policy.Name)
+		key = appendName(key, d.policy.Name)
 		hasNamedPorts = hasNamedPorts || len(d.named) > 0
 	}
 
@@ -227,6 +236,11 @@ func (c *class) key(namespace string) string {
 		key = c.pod.appendPorts(append(key, ' '))
 	}
 	return string(key)
+}
+
+// appendName appends a name to a key. strconv.AppendQuote would copy the whole key each time.
+func appendName(key []byte, name string) []byte {
+	return append(binary.AppendUvarint(key, uint64(len(name))), name...)
 }
 
 // isolate builds the chains of the local pods. Their peer sets get members later, in updateSets.

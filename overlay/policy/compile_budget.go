@@ -183,7 +183,7 @@ func (x *index) measure(m *setCost) {
 		return
 	}
 
-	for namespace, pods := range x.pods {
+	for namespace, pods := range x.podsInReach(m.query) {
 		switch s := x.search(m.query, namespace); {
 		case m.depth == ofNamespaces:
 			m.comparisons += s.terms() * len(pods)

@@ -2,7 +2,10 @@ package policy
 
 import (
 	"fmt"
+	"maps"
 	"net/netip"
+	"runtime"
+	"slices"
 	"testing"
 	"time"
 
@@ -140,5 +143,87 @@ func TestALargeObjectDoesNotDelayOtherNamespaces(t *testing.T) {
 			require.Less(t, used, limit)
 			require.True(t, e.Rules().isolates(c.Pods[0].Addresses[0]))
 		})
+	}
+}
+
+// manyObjects returns clusters in which the 30 pods of a node meet n objects of one kind.
+func manyObjects() map[string]func(n int) Cluster {
+	name := func(i int) string { return fmt.Sprintf("allow-customer-%032x", i) }
+	policies := func(n int, policy func(i int) (Selector, Rule)) []Policy {
+		return repeated(n, func(i int) Policy {
+			pods, rule := policy(i)
+			return Policy{Namespace: "tenant", Name: name(i), Pods: pods, Ingress: &Isolation{[]Rule{rule}}}
+		})
+	}
+	clusterPolicies := func(n int, peer func(i int) ClusterPeer) []ClusterPolicy {
+		return repeated(n, func(i int) ClusterPolicy {
+			rule := ClusterRule{Action: []Action{Deny, Accept}[i%2], Peers: []ClusterPeer{peer(i)}, Ports: tcp(1 + i%10)}
+			return ClusterPolicy{Name: name(i), Tier: Admin, Egress: []ClusterRule{rule}}
+		})
+	}
+	address := func(i int) netip.Addr { return netip.AddrFrom4([4]byte{11, byte(i >> 8), byte(i), 0}) }
+
+	return map[string]func(int) Cluster{
+		"policies of one pod": func(n int) Cluster {
+			return Cluster{Policies: policies(n, func(i int) (Selector, Rule) { return nil, Rule{Ports: tcp(1 + i)} })}
+		},
+		"policies of other pods": func(n int) Cluster {
+			return Cluster{Policies: policies(n, func(i int) (Selector, Rule) { return app(fmt.Sprint(i)), Rule{} })}
+		},
+		"peer lists and namespaces": func(n int) Cluster {
+			return Cluster{
+				Pods: repeated(n, func(i int) Pod { return Pod{Namespace: name(i), Addresses: []netip.Addr{address(i)}} }),
+				Policies: policies(n/4, func(i int) (Selector, Rule) {
+					return app("0"), Rule{Peers: []Peer{{Pods: app(fmt.Sprint(i))}}}
+				}),
+			}
+		},
+		"pods with one IP": func(n int) Cluster {
+			return Cluster{Pods: repeated(n, func(i int) Pod { return Pod{Name: name(i), Addresses: []netip.Addr{address(0)}} })}
+		},
+		"cluster policies": func(n int) Cluster {
+			return Cluster{ClusterPolicies: clusterPolicies(n, func(int) ClusterPeer { return podsOf(app("0"))[0] })}
+		},
+		"networks of cluster policies": func(n int) Cluster {
+			return Cluster{ClusterPolicies: clusterPolicies(n/2, func(i int) ClusterPeer {
+				return ClusterPeer{Networks: []netip.Prefix{netip.PrefixFrom(address(i), 28)}}
+			})}
+		},
+	}
+}
+
+// BenchmarkCompile compiles a node's rules from a usual number of objects, and from ten times as many.
+func BenchmarkCompile(b *testing.B) {
+	clusters := manyObjects()
+	for _, name := range slices.Sorted(maps.Keys(clusters)) {
+		for _, size := range []int{300, 3000} {
+			b.Run(fmt.Sprint(name, "/", size), func(b *testing.B) {
+				c := clusters[name](size)
+				c.Pods = append(c.Pods, tenantPods(30, nil)...)
+
+				before := cpuTime()
+				for b.Loop() {
+					Compile("here", c)
+				}
+				b.ReportMetric((cpuTime()-before).Seconds()*1000/float64(b.N), "cpu-ms/op")
+			})
+		}
+	}
+}
+
+func TestManyPoliciesOfOnePodNeedLinearMemory(t *testing.T) {
+	clusters := manyObjects()
+	for _, name := range []string{"policies of one pod", "cluster policies"} {
+		allocated := func(size int) uint64 {
+			c := clusters[name](size)
+			c.Pods = tenantPods(4, nil)
+
+			var before, after runtime.MemStats
+			runtime.ReadMemStats(&before)
+			Compile("here", c)
+			runtime.ReadMemStats(&after)
+			return after.TotalAlloc - before.TotalAlloc
+		}
+		require.Less(t, allocated(2000), 20*allocated(200), name)
 	}
 }

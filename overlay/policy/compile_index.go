@@ -180,8 +180,8 @@ func (x *index) listPod(p *Pod) {
 	x.pods.set(p.Namespace, p.Name, p)
 	x.countPod(p, +1)
 	for _, a := range p.Addresses {
-		x.podsAt[a] = append(x.podsAt[a], p)
-		slices.SortFunc(x.podsAt[a], precedence)
+		i, _ := slices.BinarySearchFunc(x.podsAt[a], p, precedence)
+		x.podsAt[a] = slices.Insert(x.podsAt[a], i, p)
 	}
 }
 

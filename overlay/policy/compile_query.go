@@ -55,6 +55,15 @@ func (x *index) selectsNamespace(q *query, p Peer, namespace string) bool {
 	return (known || len(*p.Namespaces) == 0) && p.Namespaces.Matches(labels)
 }
 
+// podsInReach returns the pods of the namespaces in which a query may find any. Most peers stay within the namespace
+// of their policy.
+func (x *index) podsInReach(q *query) namespaced[Pod] {
+	if q.all || len(q.spans) > 0 || slices.ContainsFunc(q.peers, func(p Peer) bool { return p.Namespaces != nil }) {
+		return x.pods
+	}
+	return namespaced[Pod]{q.namespace: x.pods[q.namespace]}
+}
+
 // A search is a query within one namespace.
 type search struct {
 	*query
@@ -125,7 +134,7 @@ func (x *index) appendMembers(members []netip.AddrPort, q *query, a netip.Addr) 
 // fillSet runs a query and returns its peer set.
 func (x *index) fillSet(q *query) *peerSet {
 	var members []netip.AddrPort
-	for namespace, pods := range x.pods {
+	for namespace, pods := range x.podsInReach(q) {
 		s := x.search(q, namespace)
 		if s.isEmpty() {
 			continue

@@ -165,17 +165,38 @@ func (f *setExpr) spans(terms []term, sets peerSets) (spans []nft.Range) {
 	slices.SortFunc(starts, netip.Addr.Compare)
 	starts = slices.Compact(starts)
 
+	values := f.valuesAt(starts, terms, sets)
 	for i, first := range starts {
 		last := all[1].Last
 		if i+1 < len(starts) {
 			last = cmp.Or(starts[i+1].Prev(), all[0].Last) // IPv6 begins where IPv4 ends
 		}
-		if f.holdsByRanges(terms, sets, first) {
+		if values[i] {
 			spans = append(spans, nft.Range{First: first, Last: last})
 		}
 	}
 
 	return nft.Merge(spans)
+}
+
+// valuesAt returns holdsByRanges for each of the sorted addresses. It visits only the addresses within each term, and
+// takes the last term first, so that earlier ones overwrite it.
+func (f *setExpr) valuesAt(addresses []netip.Addr, terms []term, sets peerSets) []bool {
+	values := slices.Repeat([]bool{f.result == Pass}, len(addresses))
+	for _, t := range slices.Backward(terms) {
+		spans := allAddresses()
+		if t.set != "" {
+			spans = sets[t.set].spans
+		}
+
+		for _, s := range spans {
+			i, _ := slices.BinarySearchFunc(addresses, s.First, netip.Addr.Compare)
+			for ; i < len(addresses) && s.Contains(addresses[i]); i++ {
+				values[i] = t.action == f.result
+			}
+		}
+	}
+	return values
 }
 
 // deriveSet updates the "except" or "also" set of an expression. Its members are the pod and node IPs where the

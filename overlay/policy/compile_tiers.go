@@ -66,7 +66,7 @@ func (c *tierClass) key() string {
 	key := strconv.AppendBool([]byte(c.direction.String()), c.pod.skipsUnknownPeers())
 	var names []string
 	for i, s := range c.subjects {
-		key = strconv.AppendBool(strconv.AppendQuote(key, s.policy.Name), s.sure)
+		key = strconv.AppendBool(appendName(key, s.policy.Name), s.sure)
 		for _, s := range c.drafts[i].tierRules[c.direction] {
 			if s.named != "" {
 				names = append(names, s.named)

@@ -47,12 +47,13 @@ func (ev evaluation) verdict() Verdict {
 // isolating returns the NetworkPolicies that isolate the pod, sorted by name.
 func (ev evaluation) isolating() (found []*Policy) {
 	namespace, pod := ev.owner(ev.pod.at)
-	for _, name := range slices.Sorted(maps.Keys(ev.policies[namespace])) {
-		p := ev.policies[namespace][name]
-		if _, isolated := ev.selectingPolicies(map[string]*Policy{name: p}, pod, ev.direction); isolated {
+	for _, p := range ev.policies[namespace] {
+		if isolates, _ := ev.applyPolicy(p, pod, ev.direction); isolates {
 			found = append(found, p)
 		}
 	}
+
+	slices.SortFunc(found, byPolicyName)
 	return found
 }
 
