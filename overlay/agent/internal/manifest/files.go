@@ -145,30 +145,6 @@ func (r *reader) readStream(name string, in io.Reader, pipe bool) error {
 	return nil
 }
 
-// A source is one document of a file.
-type source struct {
-	file string
-	line int // of its first byte
-	text []byte
-}
-
-// at returns "file:line" for a key that occurs once in the document, and otherwise for the document's first line.
-func (s source) at(key string) string {
-	pattern := `(?m)^[ \t]*[^-#\s]`
-	if key != "" {
-		pattern = `(?:^|[\s{,"'])` + regexp.QuoteMeta(key) + `["']?[ \t]*:`
-	}
-
-	found := regexp.MustCompile(pattern).FindAllIndex(s.text, 2)
-	switch {
-	case key != "" && len(found) != 1:
-		return s.at("")
-	case len(found) == 0:
-		return fmt.Sprintf("%s:%d", s.file, s.line)
-	}
-	return fmt.Sprintf("%s:%d", s.file, s.line+bytes.Count(s.text[:found[0][1]], []byte("\n")))
-}
-
 // readText reads all documents of a file.
 func (r *reader) readText(name string, data []byte) {
 	if bytes.IndexByte(data, '\r') >= 0 {
@@ -191,14 +167,14 @@ func split(name string, data []byte) (documents []source) {
 		return found && (len(rest) == 0 || bytes.ContainsAny(rest[:1], " \t\r\n"))
 	}
 
-	current := source{file: name, line: 1}
+	current := newSource(name, 1, nil)
 	number := 0
 	for line := range bytes.Lines(data) {
 		number++
 		switch {
 		case isMarker(line, "---"), isMarker(line, "..."):
 			documents = append(documents, current)
-			current = source{file: name, line: number, text: slices.Clone(line[3:])}
+			current = newSource(name, number, slices.Clone(line[3:]))
 		case bytes.HasPrefix(line, []byte("%YAML")):
 			current.text = append(current.text, '\n')
 		default:
@@ -225,7 +201,7 @@ func (r *reader) readJSON(s source) error {
 		}
 
 		start := len(s.text) - len(bytes.TrimLeft(s.text[done:], " \t\r\n"))
-		one := source{file: s.file, line: s.line + bytes.Count(s.text[done:start], []byte("\n")), text: raw}
+		one := newSource(s.file, s.line+bytes.Count(s.text[done:start], []byte("\n")), raw)
 		if err == nil {
 			err = kjson.Unmarshal(raw, &value)
 		}
@@ -259,14 +235,18 @@ func (r *reader) readYAML(s source) error {
 		parse = yaml.UnmarshalStrict
 	}
 	var value any
-	if parse(s.text, &value) == nil {
+	err := parse(s.text, &value)
+	if err == nil {
 		r.add(s, value, manifest{})
 		return nil
+	}
+	if len(r.faults) >= maxFaults {
+		return err // it is only counted
 	}
 
 	// Parse again behind blank lines, so that the error has the file's line numbers.
 	padded := append(bytes.Repeat([]byte("\n"), s.line-1), s.text...)
-	err := parse(padded, &value)
+	err = parse(padded, &value)
 	_, reason, _ := strings.Cut(fmt.Sprint(err), "yaml: ")
 	reason = strings.Join(strings.Fields(strings.TrimPrefix(reason, "unmarshal errors:")), " ")
 	switch {

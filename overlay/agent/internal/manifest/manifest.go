@@ -99,9 +99,11 @@ func (r *reader) warn(format string, args ...any) {
 	r.warnings = append(r.warnings, fmt.Sprintf(format, args...))
 }
 
+// maxFaults limits the faults that are shown.
+const maxFaults = 20
+
 // finish returns the sorted objects, or the first faults if there are any.
 func (r *reader) finish() (*Objects, error) {
-	const maxFaults = 20
 	if more := len(r.faults) - maxFaults; more > 0 {
 		r.faults = append(r.faults[:maxFaults], fmt.Errorf("and %d more", more))
 	}
