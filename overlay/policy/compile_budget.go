@@ -74,6 +74,10 @@ func (d *draft) refusal(lacking resource, ofNode bool) refusal {
 	}
 }
 
+func (r refusal) compare(o refusal) int {
+	return cmp.Or(cmp.Compare(r.namespace, o.namespace), cmp.Compare(r.name, o.name))
+}
+
 func (r refusal) problem() error {
 	const fix = "merge or remove rules, or select fewer peers"
 	if r.cluster {
@@ -221,6 +225,24 @@ func (x *index) countPod(pod *Pod, sign int) {
 	}
 }
 
+// movePod is setPod for a known pod whose labels and ports stay the same. If its new IPs change no cost, the next
+// compile need not admit the policies again.
+func (x *index) movePod(p Pod) {
+	old, changes := x.pods[p.Namespace][p.Name], x.costChanges
+	x.setPod(p)
+
+	moved := x.pods[p.Namespace][p.Name]
+	if len(old.Addresses) != len(moved.Addresses) || x.setCosts == nil {
+		return
+	}
+	for _, m := range x.setCosts {
+		if s := x.search(m.query, p.Namespace); m.depth == ofPods && s.count(old) != s.count(moved) {
+			return
+		}
+	}
+	x.costChanges = changes
+}
+
 // countNode is like countPod.
 func (x *index) countNode(n *Node, sign int) {
 	x.noteCostChange()
@@ -277,9 +299,7 @@ func (x *index) admit() []refusal {
 
 	refused := slices.Concat(oversized, oversizedOfCluster,
 		x.admitWithin(cluster, ofCluster, ofCluster), x.admitWithin(drafts, namespace, node))
-	slices.SortFunc(refused, func(a, b refusal) int {
-		return cmp.Or(cmp.Compare(a.namespace, b.namespace), cmp.Compare(a.name, b.name))
-	})
+	slices.SortFunc(refused, refusal.compare)
 	return refused
 }
 

@@ -2,13 +2,10 @@ package policy
 
 import (
 	"cmp"
-	"errors"
 	"fmt"
 	"maps"
 	"net/netip"
 	"slices"
-
-	"github.com/cnikit/cnikit/internal/kernel/nft"
 )
 
 // Explain returns the verdict of each direction of a connection, and the rule that decides it. For a denial it also
@@ -20,19 +17,7 @@ import (
 // on which one.
 //
 // It returns an error if a pod or a named port does not exist, or if the ends do not have a family in common.
-func Explain(c Cluster, q Question) (Explanation, error) {
-	// The known index only looks up the two ends, so it needs no node name. Verdicts come from an index per node.
-	byNode := map[string]*index{}
-	e := explainer{Question: q, known: indexOf("", c), simulate: func(ev evaluation) (Decision, error) {
-		node := ev.pod.nodeName()
-		if byNode[node] == nil {
-			byNode[node] = indexOf(node, c)
-		}
-		ev.index = byNode[node]
-		return ev.compileAndDecide()
-	}}
-	return e.explain()
-}
+func Explain(c Cluster, q Question) (Explanation, error) { return newSimulation(c).Explain(q) }
 
 // Explain is like the function [Explain], but uses the enforcer's objects and attachments. Verdicts for local pods come
 // from [Enforcer.Rules]; the others are marked as [Decision].Predicted.
@@ -60,8 +45,7 @@ func (e *Enforcer) predict(ev evaluation) (Decision, error) {
 	e.mu.Unlock()
 	defer e.mu.Lock()
 
-	ev.index = indexOf(ev.pod.nodeName(), c)
-	return ev.compileAndDecide()
+	return newSimulation(c).decision(ev)
 }
 
 // An explainer answers one question.
@@ -71,7 +55,7 @@ type explainer struct {
 	enforced bool   // the rules of known are in force on its node
 	others   []Pod
 
-	simulate func(evaluation) (Decision, error) // calls compileAndDecide with an index for the pod's node
+	simulate func(evaluation) (Decision, error) // judges a direction on the pod's node
 	notes    []string
 }
 
@@ -146,10 +130,7 @@ func (e *explainer) pairs(from, to endpoint) (pairs [][2]endpoint, _ error) {
 	}
 
 	for _, family := range []int{4, 6} {
-		if e.Family != 0 && e.Family != family {
-			continue
-		}
-		if e.Family == 0 && family == 6 && from.isUnconstrained() && to.isUnconstrained() {
+		if !e.covers(family, from.isUnconstrained() && to.isUnconstrained()) {
 			continue
 		}
 
@@ -169,6 +150,14 @@ func (e *explainer) pairs(from, to endpoint) (pairs [][2]endpoint, _ error) {
 	}
 	return nil, fmt.Errorf("%s and %s do not have addresses of the same family, so they cannot connect",
 		from.short(), to.short())
+}
+
+// covers reports whether the question is about an IP family. anywhere means that both ends may have any address.
+func (e *explainer) covers(family int, anywhere bool) bool {
+	if e.Family == 0 {
+		return family == 4 || !anywhere
+	}
+	return family == e.Family
 }
 
 // exempt returns a decision and true if the rules do not apply to this direction, or if it cannot be judged.
@@ -237,122 +226,6 @@ func (e *explainer) decide(ev evaluation) Decision {
 		e.note("this verdict assumes different nodes; %v is allowed if both ends are on one node", ev.direction)
 	}
 	return d
-}
-
-// compileAndDecide places the pods in ev.index, compiles it and returns the decision. If the peer has no IP, it tries
-// one from each range that the rules distinguish, and returns an error if the verdicts differ.
-func (ev evaluation) compileAndDecide() (Decision, error) {
-	if !ev.pod.at.IsValid() {
-		free := ev.freeAddresses(ev.pod, nil, ev.peer.at)
-		if len(free) == 0 {
-			return Decision{}, errNoFreeAddress(ev.pod)
-		}
-		ev.pod.at = free[0]
-	}
-	ev.placePod(ev.pod)
-
-	if ev.peer.at.IsValid() {
-		ev.compile()
-		return ev.decision(), nil
-	}
-
-	candidates := ev.freeAddresses(ev.peer, ev.boundaries(), ev.pod.at)
-	if len(candidates) == 0 {
-		return Decision{}, errNoFreeAddress(ev.peer)
-	}
-
-	seen := map[Verdict]netip.Addr{}
-	for _, a := range slices.Backward(candidates) {
-		ev.peer.at = a
-		ev.placePod(ev.peer)
-		ev.compile()
-
-		seen[ev.verdict()] = a
-		if len(seen) > 1 {
-			v := slices.Sorted(maps.Keys(seen))
-			return Decision{}, fmt.Errorf("it depends on the address of %s: %s at %v, %s at %v",
-				ev.peer.short(), v[0], seen[v[0]], v[1], seen[v[1]])
-		}
-	}
-
-	return ev.decision(), nil
-}
-
-func errNoFreeAddress(p endpoint) error {
-	return errors.New(p.short() + " cannot have " + p.addressText() + ", because none of those addresses is free")
-}
-
-// placePod stores the endpoint's pod in the index, with the node and IP that were chosen for it.
-func (ev evaluation) placePod(p endpoint) {
-	if p.pod == nil {
-		return
-	}
-
-	pod := *p.pod
-	pod.Node = p.nodeName()
-	if !slices.Contains(pod.Addresses, p.at) {
-		pod.Addresses = []netip.Addr{p.at}
-	}
-	ev.setPod(pod)
-}
-
-// boundaries returns the addresses at which the rules for the pod may change their verdict.
-func (ev evaluation) boundaries() (boundaries []netip.Addr) {
-	add := func(prefixes ...netip.Prefix) {
-		for _, p := range prefixes {
-			boundaries = append(boundaries, nft.RangeOf(p).First, nft.RangeOf(p).Last.Next())
-		}
-	}
-
-	for _, c := range ev.candidates() {
-		if c.invalid != nil || ev.portMisses(c.ports) != nil {
-			continue
-		}
-		for _, p := range c.peers {
-			if p.Block != nil {
-				add(p.Block.Prefix)
-				add(p.Block.Except...)
-			}
-		}
-	}
-
-	if !ev.peer.HostNetwork {
-		return boundaries
-	}
-	for a := range ev.nodesAt {
-		boundaries = append(boundaries, a, a.Next())
-	}
-	for _, s := range ev.ranges().possible {
-		boundaries = append(boundaries, s.Last.Next())
-	}
-	return boundaries
-}
-
-// freeAddresses returns sample IPs for an end that has none: the first unused address at or after each boundary, and
-// at or after the start of each of the end's ranges.
-func (ev evaluation) freeAddresses(p endpoint, boundaries []netip.Addr, taken netip.Addr) (found []netip.Addr) {
-	for _, s := range p.spans {
-		boundaries = append(boundaries, s.First)
-	}
-
-	isTaken := func(a netip.Addr) bool {
-		namespace, owner := ev.owner(a)
-		ofNode := ev.nodesAt[a] != nil || ev.reservingCIDR(a) != nil
-		ofOtherPod := owner != nil && (namespace != p.Namespace || owner.Name != p.Name)
-		return a == taken || ofOtherPod || (ofNode && !p.HostNetwork)
-	}
-
-	for _, a := range boundaries {
-		for a.IsValid() && (a.IsUnspecified() || a == netip.IPv6Loopback() || isTaken(a)) {
-			a = a.Next()
-		}
-		if a.IsGlobalUnicast() && nft.Covers(p.spans, a) && (!p.HostNetwork || !ev.isUnknownPod(a)) {
-			found = append(found, a)
-		}
-	}
-
-	slices.SortFunc(found, netip.Addr.Compare)
-	return slices.Compact(found)
 }
 
 // An IsolatedPod is a local pod whose connections a policy can deny.

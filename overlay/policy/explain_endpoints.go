@@ -2,7 +2,6 @@ package policy
 
 import (
 	"cmp"
-	"errors"
 	"fmt"
 	"maps"
 	"net/netip"
@@ -93,7 +92,7 @@ func (e *explainer) identify(end End) (endpoint, error) {
 	case a.IsValid():
 		return e.byAddress(end, a), nil
 	}
-	return endpoint{}, errors.New("the source or destination is empty; specify a pod or an address")
+	return endpoint{}, emptyEndError{}
 }
 
 // endpointAt returns the pod that owns an IP, or an unnamed endpoint if there is none.
@@ -221,10 +220,12 @@ func parsePort(text string, to endpoint) (Protocol, uint16, error) {
 	var found []NamedPort
 	for _, p := range cmp.Or(to.pod, &Pod{}).Ports {
 		names = append(names, p.Name)
-		if strings.EqualFold(p.Name, name) {
-			others = append(others, formatPort(p.Protocol, p.Number))
+		if !strings.EqualFold(p.Name, name) {
+			continue
 		}
-		if strings.EqualFold(p.Name, name) && cmp.Or(protocol, p.Protocol) == p.Protocol && !slices.Contains(found, p) {
+
+		others = append(others, formatPort(p.Protocol, p.Number))
+		if cmp.Or(protocol, p.Protocol) == p.Protocol && (len(found) == 0 || p != found[0]) {
 			found = append(found, p)
 		}
 	}

@@ -3,7 +3,6 @@ package policy
 import (
 	"cmp"
 	"fmt"
-	"maps"
 	"net/netip"
 	"slices"
 	"strings"
@@ -35,6 +34,10 @@ func (ev evaluation) ruleIn(tier Tier) (sourceRule, bool) {
 func (ev evaluation) verdict() Verdict {
 	if from, to := ev.ends(); ev.rules.passes(ev.direction, ev.protocol, from, to) {
 		return Allowed
+	}
+
+	if !ev.audit.lifts(ev.rules, ev.pod.at, notForbidden) {
+		return Denied
 	}
 
 	c, found := ev.ruleIn(Admin)
@@ -178,11 +181,12 @@ func (ev evaluation) candidates() []candidate {
 		p := s.policy
 		// head has no rules, so validating it finds only the errors that affect the whole policy.
 		head := ClusterPolicy{Name: p.Name, Tier: p.Tier, Namespaces: p.Namespaces, Pods: p.Pods, Unsupported: p.Unsupported}
+		invalid, refused := head.Validate(), ev.refusalOf("", p.Name, true)
 		for n, r := range p.rules(ev.direction) {
 			c := candidate{
 				RuleRef: RuleRef{Tier: p.tier(), Policy: p.Name, Index: n, Name: r.Name, Action: r.Action},
 				cluster: p, ports: r.Ports,
-				invalid: cmp.Or(head.Validate(), r.validate()), refused: ev.refusalOf("", p.Name, true), doubtful: !s.sure,
+				invalid: cmp.Or(invalid, r.validate()), refused: refused, doubtful: !s.sure,
 			}
 			c.peers, c.nodes = splitPeers(r.Peers)
 			byTier[c.Tier] = append(byTier[c.Tier], c)
@@ -190,11 +194,11 @@ func (ev evaluation) candidates() []candidate {
 	}
 
 	for _, p := range ev.isolating() {
+		invalid, refused := p.Pods.validate(), ev.refusalOf(p.Namespace, p.Name, false)
 		for n, r := range p.isolation(ev.direction).Allow {
 			byTier[""] = append(byTier[""], candidate{
 				RuleRef: RuleRef{Policy: p.Namespace + "/" + p.Name, Index: n, Action: Accept}, namespace: p.Namespace,
-				peers: r.Peers, ports: r.Ports, doubtful: pod == nil,
-				invalid: cmp.Or(p.Pods.validate(), r.validate()), refused: ev.refusalOf(p.Namespace, p.Name, false),
+				peers: r.Peers, ports: r.Ports, doubtful: pod == nil, invalid: cmp.Or(invalid, r.validate()), refused: refused,
 			})
 		}
 	}
@@ -205,12 +209,11 @@ func (ev evaluation) candidates() []candidate {
 // refusalOf returns the error of a policy that exceeds the node's budget, or nil. cluster is true for a cluster policy,
 // whose namespace is "".
 func (ev evaluation) refusalOf(namespace, name string, cluster bool) error {
-	for _, r := range ev.rules.refused {
-		if r.cluster == cluster && r.namespace == namespace && r.name == name {
-			return r.problem()
-		}
+	i, found := slices.BinarySearchFunc(ev.rules.refused, refusal{namespace: namespace, name: name}, refusal.compare)
+	if !found || ev.rules.refused[i].cluster != cluster {
+		return nil
 	}
-	return nil
+	return ev.rules.refused[i].problem()
 }
 
 func (ev evaluation) whyClosed(c candidate) string {
@@ -372,9 +375,19 @@ func (ev evaluation) blockMisses(b *Block) []miss {
 		possible = []nft.Range{{First: ev.peer.Address, Last: ev.peer.Address}}
 	}
 
-	overlaps := func(s nft.Range) bool { return slices.ContainsFunc(possible, s.Overlaps) }
-	switch kept := b.spans(); {
-	case len(kept) > 0 && slices.Equal(nft.Merge(slices.Concat(kept, possible)), nft.Merge(slices.Clone(kept))):
+	overlaps := func(s nft.Range) bool {
+		rest := spansFrom(possible, s.First)
+		return len(rest) > 0 && rest[0].Overlaps(s)
+	}
+
+	kept := b.spans()
+	sticksOut := func(s nft.Range) bool {
+		rest := spansFrom(kept, s.Last)
+		return len(rest) == 0 || s.First.Less(rest[0].First)
+	}
+
+	switch {
+	case len(kept) > 0 && !slices.ContainsFunc(possible, sticksOut):
 		return nil // the block covers every possible address
 	case slices.ContainsFunc(kept, overlaps):
 		return missed(medium, "unknown", "the address of %s may be outside the CIDR %v", ev.peer.short(), b.Prefix)
@@ -436,14 +449,12 @@ func (ev evaluation) labelMisses(p Peer, policyNamespace, namespace string, pod 
 func (ev evaluation) nodeMisses(s Selector) []miss {
 	found := missed(foreign, "address", "the rule selects nodes, and %s does not belong to a known node",
 		ev.peer.addressText())
-	for _, name := range slices.Sorted(maps.Keys(ev.nodes)) {
-		switch n := ev.nodes[name]; {
-		case !slices.Contains(n.Addresses, ev.peer.at):
-		case s.Matches(n.Labels):
+	byName := func(a, b *Node) int { return cmp.Compare(a.Name, b.Name) }
+	for _, n := range slices.SortedFunc(slices.Values(ev.nodesAt[ev.peer.at]), byName) {
+		if s.Matches(n.Labels) {
 			return nil
-		default:
-			found = missed(medium, "node-labels", "%s", s.unmet(n.Labels, "node "+name))
 		}
+		found = missed(medium, "node-labels", "%s", s.unmet(n.Labels, "node "+n.Name))
 	}
 	return found
 }
