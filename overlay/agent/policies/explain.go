@@ -7,9 +7,11 @@ import (
 	"errors"
 	"flag"
 	"fmt"
+	"io"
 	"net/netip"
 	"net/url"
 	"os"
+	"slices"
 	"strings"
 
 	"k8s.io/apimachinery/pkg/util/validation"
@@ -190,9 +192,28 @@ func (x *explainFlags) rejectManifestFlags() error {
 	return nil
 }
 
-// fromFiles answers a question from the manifests of -f. It also returns their warnings.
+// fromFiles answers a question from the manifests of -f, and returns their warnings. It returns as soon as ctx ends, so
+// that Ctrl-C works while it waits on a pipe or terminal, and while it computes. The abandoned work changes nothing.
 func (x *explainFlags) fromFiles(ctx context.Context, q policy.Question) (policy.Explanation, []string, error) {
-	objects, err := x.read(ctx)
+	var e policy.Explanation
+	var warnings []string
+	done := make(chan error, 1)
+	go func(flags explainFlags, stdin io.Reader) {
+		var err error
+		e, warnings, err = flags.readAndExplain(stdin, q)
+		done <- err
+	}(*x, os.Stdin)
+
+	select {
+	case err := <-done:
+		return e, warnings, err
+	case <-ctx.Done():
+		return policy.Explanation{}, nil, fmt.Errorf("explain manifests: %w", context.Cause(ctx))
+	}
+}
+
+func (x *explainFlags) readAndExplain(stdin io.Reader, q policy.Question) (policy.Explanation, []string, error) {
+	objects, err := manifest.Read(x.files, stdin, x.namespace)
 	if err != nil {
 		return policy.Explanation{}, nil, err
 	}
@@ -201,27 +222,8 @@ func (x *explainFlags) fromFiles(ctx context.Context, q policy.Question) (policy
 	q.Audit = &policy.Audit{All: x.audit, Namespaces: x.audited}
 	s := newScenario(objects, x.podCIDRs)
 	q.From, q.To = s.resolveKind(q.From, x.namespace), s.resolveKind(q.To, x.namespace)
-	e, err := s.explainAll(q)
-	return e, objects.Warnings, err
-}
-
-// read loads the manifests. It returns as soon as ctx ends, so that Ctrl-C works while it waits on a pipe or terminal.
-func (x *explainFlags) read(ctx context.Context) (*manifest.Objects, error) {
-	var objects *manifest.Objects
-	done := make(chan error, 1)
-	stdin := os.Stdin
-	go func() {
-		var err error
-		objects, err = manifest.Read(x.files, stdin, x.namespace)
-		done <- err
-	}()
-
-	select {
-	case err := <-done:
-		return objects, err
-	case <-ctx.Done():
-		return nil, fmt.Errorf("read manifests: %w", context.Cause(ctx))
-	}
+	e, err := s.explain(q)
+	return e, slices.Concat(objects.Warnings, distinct(s.warnings)), err
 }
 
 // parseQuestion parses the arguments of explain. Both the command and the agent call it.

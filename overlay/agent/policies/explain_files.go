@@ -6,7 +6,6 @@ import (
 	"maps"
 	"net/netip"
 	"slices"
-	"strings"
 
 	corev1 "k8s.io/api/core/v1"
 	metav1 "k8s.io/apimachinery/pkg/apis/meta/v1"
@@ -22,13 +21,19 @@ const (
 	usualPodCIDR6 = "fd00:10:244::/56"
 )
 
-// A scenario is the cluster that manifests describe. It answers one question, and adds to the Warnings.
+// A scenario is the cluster that manifests describe. It answers one question.
 type scenario struct {
 	*manifest.Objects
 	nodes    nodeList
 	podCIDRs []netip.Prefix // -pod-cidrs
-	notes    []string
+	warnings []string       // may have repetitions
+
+	podsByName      map[objectName]*corev1.Pod // with the stand-ins
+	workloadsByName map[objectName][]manifest.Workload
+	peers           []policy.ClusterPeer // see peersOf
 }
+
+type objectName struct{ namespace, name string }
 
 func newScenario(o *manifest.Objects, podCIDRs []netip.Prefix) *scenario {
 	byName := map[string]nodeInfo{}
@@ -49,105 +54,56 @@ func newScenario(o *manifest.Objects, podCIDRs []netip.Prefix) *scenario {
 		}
 	}
 
-	s := &scenario{Objects: o, podCIDRs: podCIDRs}
+	s := &scenario{
+		Objects: o, podCIDRs: podCIDRs, peers: peersOf(o),
+		podsByName: map[objectName]*corev1.Pod{}, workloadsByName: map[objectName][]manifest.Workload{},
+	}
 	for _, name := range slices.Sorted(maps.Keys(byName)) {
 		s.nodes = append(s.nodes, byName[name])
+	}
+	for _, p := range o.Pods {
+		s.podsByName[objectName{p.Namespace, p.Name}] = p
+	}
+	for _, w := range o.Workloads {
+		name := objectName{w.Namespace, w.Name}
+		s.workloadsByName[name] = append(s.workloadsByName[name], w)
 	}
 	return s
 }
 
-func (s *scenario) note(format string, args ...any) {
-	if text := fmt.Sprintf(format, args...); !slices.Contains(s.notes, text) {
-		s.notes = append(s.notes, text)
-	}
-}
-
 func (s *scenario) warn(format string, args ...any) {
-	if text := fmt.Sprintf(format, args...); !slices.Contains(s.Warnings, text) {
-		s.Warnings = append(s.Warnings, text)
-	}
+	s.warnings = append(s.warnings, fmt.Sprintf(format, args...))
 }
 
-// explainAll answers the question once for each StatefulSet pod that may have a verdict of its own. If the verdicts
-// differ, the result is unknown.
-func (s *scenario) explainAll(q policy.Question) (policy.Explanation, error) {
-	var answers []policy.Explanation
-	for _, pair := range s.pairs(q.From, q.To) {
-		pods := slices.Clone(s.Pods)
-		q.From, q.To = pair[0], pair[1]
-		s.notes = nil
-		e, err := s.explain(q)
-		if err != nil {
-			return e, err
-		}
-		s.Pods = pods // drop the stand-ins that explain added
-		answers = append(answers, e)
-	}
-
-	e := answers[0]
-	for _, other := range answers[1:] {
-		if c, found := findDifference(e, other); found {
-			e.Notes = append(e.Notes, fmt.Sprintf(
-				"the verdict differs between the pods of a StatefulSet: from %s to %s it is %s; name one pod",
-				cmp.Or(c.From.Name, c.From.Address.String()), cmp.Or(c.To.Name, c.To.Address.String()), c.Verdict))
-			e.Verdict = policy.Unknown
-			for i := range e.Connections {
-				e.Connections[i].Verdict = policy.Unknown
-			}
-			break
-		}
-	}
-	return e, nil
+// distinct returns the texts without repetitions, in their order.
+func distinct(texts []string) []string {
+	seen := map[string]bool{}
+	return slices.DeleteFunc(texts, func(text string) bool {
+		repeated := seen[text]
+		seen[text] = true
+		return repeated
+	})
 }
 
-// findDifference returns a connection of other whose verdict differs from e's, if there is one. If e has only one IP
-// family, that verdict counts for both.
-func findDifference(e, other policy.Explanation) (policy.Connection, bool) {
-	for i, c := range other.Connections {
-		if c.Verdict != e.Connections[min(i, len(e.Connections)-1)].Verdict {
-			return c, true
-		}
-	}
-	return policy.Connection{}, false
-}
-
-// explain answers a question from the manifests alone, and warns where they may be incomplete.
+// explain answers a question from the manifests alone, and warns where they may be incomplete. It checks each
+// StatefulSet pod that may have a verdict of its own. If the verdicts differ, the result is unknown.
 func (s *scenario) explain(q policy.Question) (policy.Explanation, error) {
 	if err := s.refuseService(q.To); err != nil {
 		return policy.Explanation{}, err
 	}
-	from, err := s.resolvePod(q.From, nil)
-	if err != nil {
-		return policy.Explanation{}, err
-	}
-	to, err := s.resolvePod(q.To, from)
+	in, err := s.newInquiry(q)
 	if err != nil {
 		return policy.Explanation{}, err
 	}
 
-	if to != nil && to.Spec.HostNetwork {
-		q.Port = portOn(to, q.Port)
-	}
-	const client, server = true, false
-	q.From, q.To = s.endFor(q.From, from, client), s.endFor(q.To, to, server)
-	anywhere := s.assumePodCIDRs(&q, from, to)
-
-	e, err := policy.Explain(s.cluster(), q)
+	e, err := in.answer()
 	if err != nil {
 		return e, err
 	}
 
-	s.warnOfAddresses(e, anywhere)
 	s.warnOfGaps(e)
-	s.warnOfIdlePolicies(e)
-	s.warnOfServices(e, to)
-	if e.Verdict == policy.Unknown {
-		s.note("to get a verdict, name specific pods, add manifests with their IPs, or set narrower -pod-cidrs")
-	}
-
-	e.Notes = append(e.Notes, s.notes...)
-	s.nodes.noteTunnelSource(&e)
-	s.dnatHints().qualifyVerdict(&e)
+	s.warnOfIdlePolicies(e, in.namespaces)
+	s.warnOfServices(e, q.Port, in.servers)
 	return e, nil
 }
 
@@ -186,15 +142,7 @@ func (s *scenario) endFor(asked policy.End, p *corev1.Pod, sends bool) policy.En
 
 // nodeCIDRs returns the Nodes' Pod CIDRs. It reserves no address that a pod has, as one may in a dump from a cluster
 // with another network plugin.
-func (s *scenario) nodeCIDRs() (all []policy.PodCIDR) {
-	taken := map[netip.Addr]bool{}
-	for _, p := range s.Pods {
-		pod, _ := policykube.ConvertPod(p)
-		for _, a := range pod.Addresses {
-			taken[a] = true
-		}
-	}
-
+func (s *scenario) nodeCIDRs(taken map[netip.Addr]bool) (all []policy.PodCIDR) {
 	for _, n := range s.nodes {
 		for _, cidr := range n.podCIDRs {
 			c := podCIDROf(n.name, cidr, n.addresses...)
@@ -225,47 +173,9 @@ func (s *scenario) knownPodCIDRs(node string) (all []netip.Prefix) {
 	return all
 }
 
-// assumePodCIDRs fills in the possible ranges for pods that have no IP yet. It returns a copy of the question in which
-// every range that it had to guess is widened to all addresses.
-func (s *scenario) assumePodCIDRs(q *policy.Question, from, to *corev1.Pod) (anywhere policy.Question) {
-	addressesOf := func(end policy.End, p *corev1.Pod) []netip.Addr {
-		if p == nil {
-			return []netip.Addr{end.Address}
-		}
-		converted, _ := policykube.ConvertPod(p)
-		return converted.Addresses
-	}
-
-	assume := func(end *policy.End, p *corev1.Pod, other []netip.Addr) policy.End {
-		if p == nil || p.Spec.HostNetwork || len(addressesOf(*end, p)) > 0 {
-			return *end
-		}
-		end.Within = s.knownPodCIDRs(p.Spec.NodeName)
-		if len(end.Within) > 0 {
-			return *end
-		}
-
-		usual := []string{usualPodCIDR4}
-		if q.Family == 6 || slices.ContainsFunc(other, netip.Addr.Is6) || s.hasBlocks(netip.Addr.Is6) {
-			usual = append(usual, usualPodCIDR6)
-		}
-		end.Within = prefixes(usual...)
-		if s.hasBlocks(netip.Addr.IsValid) {
-			s.note("pods without an address are assumed to be in %s; set -pod-cidrs for another range",
-				strings.Join(usual, " and "))
-		}
-		return policy.End{Namespace: end.Namespace, Name: end.Name, Within: prefixes("0.0.0.0/0", "::/0")}
-	}
-
-	anywhere = *q
-	anywhere.From = assume(&q.From, from, addressesOf(q.To, to))
-	anywhere.To = assume(&q.To, to, addressesOf(q.From, from))
-	return anywhere
-}
-
-// peers returns the peers of all rules, and the subjects of all policies, in one form.
-func (s *scenario) peers() (all []policy.ClusterPeer) {
-	for _, p := range s.Policies {
+// peersOf returns the peers of all rules, and the subjects of all policies, in one form.
+func peersOf(o *manifest.Objects) (all []policy.ClusterPeer) {
+	for _, p := range o.Policies {
 		all = append(all, policy.ClusterPeer{Pods: p.Pods})
 		ingress := cmp.Or(p.Ingress, &policy.Isolation{})
 		egress := cmp.Or(p.Egress, &policy.Isolation{})
@@ -279,7 +189,7 @@ func (s *scenario) peers() (all []policy.ClusterPeer) {
 		}
 	}
 
-	for _, p := range s.ClusterPolicies {
+	for _, p := range o.ClusterPolicies {
 		all = append(all, policy.ClusterPeer{Namespaces: &p.Namespaces, Pods: p.Pods})
 		for _, r := range slices.Concat(p.Ingress, p.Egress) {
 			all = append(all, r.Peers...)
@@ -290,7 +200,7 @@ func (s *scenario) peers() (all []policy.ClusterPeer) {
 
 // hasBlocks reports whether any rule has an ipBlock or a networks peer in the given IP family.
 func (s *scenario) hasBlocks(ofFamily func(netip.Addr) bool) bool {
-	return slices.ContainsFunc(s.peers(), func(p policy.ClusterPeer) bool {
+	return slices.ContainsFunc(s.peers, func(p policy.ClusterPeer) bool {
 		return slices.ContainsFunc(p.Networks, func(n netip.Prefix) bool { return ofFamily(n.Addr()) })
 	})
 }
@@ -303,14 +213,19 @@ func bareNamespace(name string) policy.Namespace {
 // cluster converts the manifests, and adds the pods' Namespaces where they are missing.
 func (s *scenario) cluster() policy.Cluster {
 	c := policy.Cluster{Policies: s.Policies, ClusterPolicies: s.ClusterPolicies, Namespaces: slices.Clone(s.Namespaces)}
-	c.PodCIDRs = s.nodeCIDRs()
 
 	known := map[string]bool{}
 	for _, n := range c.Namespaces {
 		known[n.Name] = true
 	}
+
+	taken := map[netip.Addr]bool{}
 	for _, p := range s.Pods {
-		if pod, _ := policykube.ConvertPod(p); !p.Spec.HostNetwork && !hasFinished(p) { // even if unscheduled
+		pod, _ := policykube.ConvertPod(p)
+		for _, a := range pod.Addresses {
+			taken[a] = true
+		}
+		if !p.Spec.HostNetwork && !hasFinished(p) { // even if unscheduled
 			c.Pods = append(c.Pods, pod)
 		}
 		if !known[p.Namespace] {
@@ -319,93 +234,11 @@ func (s *scenario) cluster() policy.Cluster {
 		}
 	}
 
+	c.PodCIDRs = s.nodeCIDRs(taken)
 	for _, n := range s.Nodes {
 		c.Nodes = append(c.Nodes, policykube.ConvertNode(n))
 	}
 	return c
-}
-
-// warnOfAddresses warns if the verdict depends on the guessed Pod CIDRs.
-func (s *scenario) warnOfAddresses(e policy.Explanation, anywhere policy.Question) {
-	if other, err := policy.Explain(s.cluster(), anywhere); err == nil {
-		if _, found := findDifference(e, other); found {
-			s.warn("the verdict depends on pod IPs that are not in the manifests; set -pod-cidrs")
-		}
-	}
-}
-
-// warnOfGaps names the objects that the manifests lack, if the policies may depend on them.
-func (s *scenario) warnOfGaps(e policy.Explanation) {
-	peers := s.peers()
-	c := e.Connections[0]
-
-	byLabels := slices.ContainsFunc(peers, func(p policy.ClusterPeer) bool {
-		return p.Namespaces != nil &&
-			slices.ContainsFunc(*p.Namespaces, func(r policy.Requirement) bool { return r.Key != corev1.LabelMetadataName })
-	})
-	for _, end := range []policy.End{c.From, c.To} {
-		if byLabels && end.Name != "" && !end.HostNetwork &&
-			!slices.ContainsFunc(s.Namespaces, func(n policy.Namespace) bool { return n.Name == end.Namespace }) {
-			s.warn("the manifests lack the Namespace %s, so it is assumed to have only the label %s",
-				end.Namespace, corev1.LabelMetadataName)
-		}
-	}
-
-	mayBeNode := c.To.Name == "" || c.To.HostNetwork
-	if len(s.Nodes) == 0 && mayBeNode &&
-		slices.ContainsFunc(peers, func(p policy.ClusterPeer) bool { return p.Nodes != nil }) {
-		s.warn("the manifests contain no Nodes, so peers that select nodes match no address")
-	}
-
-	if len(s.Policies)+len(s.ClusterPolicies) == 0 {
-		s.warn("the manifests contain no policy")
-	}
-}
-
-// warnOfIdlePolicies warns of policies that select nothing but may have been meant for the client or the server.
-func (s *scenario) warnOfIdlePolicies(e policy.Explanation) {
-	c := e.Connections[0]
-	namespaces := s.cluster().Namespaces
-	for _, w := range s.Workloads {
-		if !slices.ContainsFunc(namespaces, func(n policy.Namespace) bool { return n.Name == w.Namespace }) {
-			namespaces = append(namespaces, bareNamespace(w.Namespace))
-		}
-	}
-
-	for _, p := range s.Policies {
-		switch {
-		case !slices.ContainsFunc(namespaces, func(n policy.Namespace) bool { return n.Name == p.Namespace }):
-			s.warn("NetworkPolicy %s/%s is in a namespace that is not in the manifests; correct it, or add the Namespace",
-				p.Namespace, p.Name)
-		case (p.Namespace == c.From.Namespace || p.Namespace == c.To.Namespace) && !s.hasPod(p.Namespace, p.Pods):
-			s.warn("NetworkPolicy %s/%s does not select any pod of the manifests; correct its podSelector, or add the pod",
-				p.Namespace, p.Name)
-		}
-	}
-
-	for _, p := range s.ClusterPolicies {
-		selects := func(n policy.Namespace) bool {
-			return p.MaySelect(n) && (len(p.Pods) == 0 || s.hasPod(n.Name, p.Pods))
-		}
-		if len(p.Ingress)+len(p.Egress) > 0 && !slices.ContainsFunc(namespaces, selects) {
-			s.warn("ClusterNetworkPolicy %s does not select anything in the manifests; "+
-				"correct its subject, or add the pods that it selects", p.Name)
-		}
-	}
-}
-
-// hasPod reports whether a selector may match a pod or a workload of a namespace.
-func (s *scenario) hasPod(namespace string, selector policy.Selector) bool {
-	ofControllers := []string{podNameLabel, podIndexLabel, "job-name", "batch.kubernetes.io/job-name"}
-	selector = slices.DeleteFunc(slices.Clone(selector), func(r policy.Requirement) bool {
-		return slices.Contains(ofControllers, r.Key) // controllers add these labels, so a pod template lacks them
-	})
-
-	matches := func(n string, l map[string]string) bool {
-		return n == namespace && selector.Matches(policy.NewLabels(l))
-	}
-	return slices.ContainsFunc(s.Pods, func(p *corev1.Pod) bool { return matches(p.Namespace, p.Labels) }) ||
-		slices.ContainsFunc(s.Workloads, func(w manifest.Workload) bool { return matches(w.Namespace, w.Template.Labels) })
 }
 
 // dnatHints collects the manifests' Services and pods. Each workload counts as a pod that may run on any node.
@@ -422,24 +255,4 @@ func (s *scenario) dnatHints() dnatHints {
 		}
 	}
 	return f
-}
-
-// warnOfServices warns if the question seems to use a Service's port instead of its targetPort. to is nil for an IP.
-func (s *scenario) warnOfServices(e policy.Explanation, to *corev1.Pod) {
-	c := e.Connections[0]
-	isAsked := func(p corev1.ContainerPort) bool { return formatPort(p.ContainerPort, p.Protocol) == c.Port }
-	if to == nil || slices.ContainsFunc(portsOf(to), isAsked) {
-		return
-	}
-
-	for _, service := range s.Services {
-		for _, p := range service.Spec.Ports {
-			target := formatPort(p.TargetPort.String(), p.Protocol)
-			if serves(service, to.Namespace, to.Labels) && formatPort(p.Port, p.Protocol) == c.Port &&
-				target != c.Port && p.TargetPort.String() != "0" {
-				s.warn("%s is a port of the Service %s/%s, but policies see its targetPort; ask about %s", c.Port,
-					service.Namespace, service.Name, target)
-			}
-		}
-	}
 }

@@ -18,10 +18,12 @@ import (
 
 // refuseService returns an error if the destination is a Service IP. The error suggests a backend pod instead.
 func (s *scenario) refuseService(to policy.End) error {
+	if slices.ContainsFunc(s.nodes, func(n nodeInfo) bool { return n.has(to.Address) }) {
+		return nil // some load balancers list the addresses of the nodes
+	}
+
 	for _, service := range s.Services {
-		// Some load balancers list the addresses of the nodes.
-		hasIt := func(n nodeInfo) bool { return n.has(to.Address) }
-		if listens(service, to.Address) && !slices.ContainsFunc(s.nodes, hasIt) {
+		if listens(service, to.Address) {
 			return fmt.Errorf("address %v: belongs to the Service %s/%s; %s", to.Address, service.Namespace, service.Name,
 				s.hintFor(service))
 		}
@@ -32,7 +34,7 @@ func (s *scenario) refuseService(to policy.End) error {
 // serves reports whether a Service selects a pod.
 func serves(service *corev1.Service, namespace string, l labels.Set) bool {
 	return namespace == service.Namespace && len(service.Spec.Selector) > 0 &&
-		labels.SelectorFromSet(service.Spec.Selector).Matches(l)
+		labels.ValidatedSetSelector(service.Spec.Selector).Matches(l)
 }
 
 // hintFor suggests a backend pod and port to ask about instead of the Service.
@@ -96,18 +98,20 @@ func (s *scenario) find(end policy.End) (_ *corev1.Pod, found []manifest.Workloa
 	if !qualified {
 		kind, name = "", end.Name
 	}
-	is := func(k, namespace, n string) bool {
-		return (kind == "" || kindOf(kind) == k) && namespace == end.Namespace && n == name
+	mayBe := func(k string) bool { return kind == "" || kindOf(kind) == k }
+
+	if p := s.podsByName[objectName{end.Namespace, name}]; p != nil && p.Kind != standIn && mayBe("Pod") {
+		return p, nil
 	}
 
-	for _, p := range s.Pods {
-		if is("Pod", p.Namespace, p.Name) && p.Kind != standIn {
-			return p, nil
+	set := name[:max(0, strings.LastIndex(name, "-"))]
+	for _, w := range s.workloadsByName[objectName{end.Namespace, set}] {
+		if _, replica := ordinal(w, name); replica && mayBe("Pod") {
+			found = append(found, w)
 		}
 	}
-	for _, w := range s.Workloads {
-		_, replica := ordinal(w, name)
-		if is(w.Kind, w.Namespace, w.Name) || (replica && is("Pod", w.Namespace, name)) {
+	for _, w := range s.workloadsByName[objectName{end.Namespace, name}] {
+		if mayBe(w.Kind) {
 			found = append(found, w)
 		}
 	}
@@ -194,22 +198,6 @@ func hasOrdinal(w manifest.Workload, n int) bool {
 	return n >= w.FirstOrdinal && (w.Replicas == nil || n < w.FirstOrdinal+max(*w.Replicas, 1))
 }
 
-// pairs returns the client and server pairs to check, with each StatefulSet expanded to pods. There is at least one.
-func (s *scenario) pairs(from, to policy.End) (all [][2]policy.End) {
-	plain := func(e policy.End) string { return e.Namespace + "/" + path.Base(e.Name) }
-	for _, a := range s.replicas(from) {
-		for _, b := range s.replicas(to) {
-			if a.Name == "" || plain(a) != plain(b) {
-				all = append(all, [2]policy.End{a, b})
-			}
-		}
-	}
-	if all == nil {
-		return [][2]policy.End{{from, to}}
-	}
-	return all
-}
-
 // replicas expands a StatefulSet to those of its pods that a selector or manifest names, plus two others. It returns
 // any other end unchanged.
 func (s *scenario) replicas(end policy.End) (all []policy.End) {
@@ -228,7 +216,7 @@ func (s *scenario) replicas(end policy.End) (all []policy.End) {
 		}
 	}
 
-	for _, peer := range s.peers() {
+	for _, peer := range s.peers {
 		for _, r := range peer.Pods {
 			for _, value := range r.Values {
 				if r.Key == podNameLabel || r.Key == podIndexLabel {
@@ -261,7 +249,10 @@ func (s *scenario) addPodOf(w manifest.Workload, name string, other *corev1.Pod)
 	index, named := ordinal(w, name)
 	p := &corev1.Pod{
 		TypeMeta: metav1.TypeMeta{Kind: standIn}, Spec: w.Template.Spec,
-		ObjectMeta: metav1.ObjectMeta{Namespace: w.Namespace, Name: name, Labels: labels.Merge(nil, w.Template.Labels)},
+		ObjectMeta: metav1.ObjectMeta{
+			Namespace: w.Namespace, Name: name, Labels: labels.Merge(nil, w.Template.Labels),
+			OwnerReferences: []metav1.OwnerReference{{Kind: w.Kind, Name: w.Name}},
+		},
 	}
 
 	switch {
@@ -283,15 +274,15 @@ func (s *scenario) addPodOf(w manifest.Workload, name string, other *corev1.Pod)
 		p.Labels["job-name"], p.Labels["batch.kubernetes.io/job-name"] = w.Name, w.Name
 	}
 
-	taken := func(o *corev1.Pod) bool { return o.Namespace == p.Namespace && o.Name == p.Name }
-	if i := slices.IndexFunc(s.Pods, taken); i >= 0 && w.Kind == "StatefulSet" && !hasFinished(s.Pods[i]) {
-		return s.Pods[i]
+	namesake := func() *corev1.Pod { return s.podsByName[objectName{p.Namespace, p.Name}] }
+	if known := namesake(); known != nil && w.Kind == "StatefulSet" && !hasFinished(known) {
+		return known
 	}
-	for n := 2; slices.ContainsFunc(s.Pods, taken); n++ {
+	for n := 2; namesake() != nil; n++ {
 		p.Name = fmt.Sprintf("%s#%d", name, n)
 	}
 
-	s.note("pod %s/%s stands for a pod of the %s %s", p.Namespace, p.Name, w.Kind, w.Name)
 	s.Pods = append(s.Pods, p)
+	s.podsByName[objectName{p.Namespace, p.Name}] = p
 	return p
 }

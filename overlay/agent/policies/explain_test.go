@@ -14,7 +14,7 @@ import (
 	"github.com/cnikit/cnikit/overlay/policy"
 )
 
-func runExplain(t *testing.T, line string) (code int, stdout, stderr string) {
+func runExplain(t testing.TB, line string) (code int, stdout, stderr string) {
 	var out, errs strings.Builder
 	c := agent.Config{Features: []agent.Feature{Feature(nil, Options{Disabled: true})}}
 	code = agent.Execute(t.Context(), c, strings.Fields("explain "+line), &out, &errs)
