@@ -103,6 +103,10 @@ func (p *plugin) dump(ctx context.Context) (int, error) {
 		return 0, fmt.Errorf("%w; choose a new file with --file", err)
 	}
 
+	// After a signal, the program may exit before collect returns.
+	keep := context.AfterFunc(ctx, func() { _ = os.Remove(name) })
+	defer keep()
+
 	compressed := gzip.NewWriter(file)
 	a := &archive{tar: tar.NewWriter(compressed)}
 	skipped, err := p.collect(ctx, a)

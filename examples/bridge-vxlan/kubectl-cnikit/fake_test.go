@@ -267,7 +267,7 @@ func (c *cluster) echo(from, arg string, host bool) *output {
 func prints(stdout string, code int) *output { return &output{stdout: []byte(stdout), code: code} }
 
 // run returns the exit code, and what the plugin has printed.
-func (c *cluster) run(ctx context.Context, t *testing.T, args ...string) (code int, stdout, stderr string) {
+func (c *cluster) run(ctx context.Context, t testing.TB, args ...string) (code int, stdout, stderr string) {
 	t.Helper()
 	server := httptest.NewServer(c)
 	defer server.Close()

@@ -13,6 +13,7 @@ import (
 	"os/signal"
 	"runtime/debug"
 	"strings"
+	"sync"
 	"syscall"
 	"time"
 
@@ -131,17 +132,37 @@ type plugin struct {
 	color          bool
 	policyPatience time.Duration // tests shorten it; 0: half of --timeout
 	dnsPatience    time.Duration // likewise; 0: twice --timeout
+
+	needsCleanup sync.Mutex // held while the test has a namespace
 }
 
 func main() {
 	klog.SetLogger(logr.Discard()) // client-go would print the server's text unescaped
 	signal.Ignore(syscall.SIGPIPE) // a closed pipe must not prevent the cleanup
 	ctx, stop := signal.NotifyContext(context.Background(), os.Interrupt, syscall.SIGTERM, syscall.SIGHUP)
-	context.AfterFunc(ctx, stop) // a second signal kills the program at once
 
 	p := &plugin{stdout: os.Stdout, stderr: os.Stderr, color: wantsColor(os.Stdout)}
 	p.stream = p.remoteCommand
+	context.AfterFunc(ctx, func() {
+		p.awaitCleanup(stop)
+		os.Exit(exitUnknown)
+	})
 	os.Exit(p.run(ctx, os.Args[1:]))
+}
+
+const (
+	signalEcho = 100 * time.Millisecond // timeout(1) sends its signal twice, which must count as once
+	exitGrace  = 250 * time.Millisecond // for a command to report the interruption itself
+)
+
+// awaitCleanup returns when the program may exit after a signal, although a command is still busy. It calls
+// restoreSignals, so that a second signal kills the program even during the cleanup.
+func (p *plugin) awaitCleanup(restoreSignals func()) {
+	time.Sleep(signalEcho)
+	restoreSignals()
+
+	p.needsCleanup.Lock() // for good, so that no test starts any more
+	time.Sleep(exitGrace)
 }
 
 // run executes a command line and returns the exit code.
