@@ -105,7 +105,7 @@ func (o *options) agentFlags(ctx context.Context, given map[string]string) []str
 func statusCommand(o *options) cli.Command {
 	var asJSON, brief bool
 	return cli.Command{
-		Name: "status", Usage: "[flags]",
+		Name: "status", Usage: "[flags]", ReadOnly: true,
 		About: "print the state of the running agent, and a table of the nodes",
 		Text: `
 Prints this node's readiness and faults, a table of nodes (addresses, Pod CIDRs, path, time
@@ -189,7 +189,7 @@ it frees the leases that have no interface.`,
 
 func readyCommand(o *options) cli.Command {
 	return cli.Command{
-		Name: "ready", Usage: "[flags]",
+		Name: "ready", Usage: "[flags]", ReadOnly: true,
 		About: "exit with 0 if the node is ready, for probes",
 		Text: `
 Exits silently with 0 if the status file shows that pods can be attached; otherwise prints the

@@ -6,13 +6,11 @@ import (
 	"io"
 	"log/slog"
 	"os"
-	"os/signal"
 	"path/filepath"
 	"runtime"
 	"runtime/debug"
 	"runtime/metrics"
 	"slices"
-	"syscall"
 
 	"github.com/cnikit/cnikit/cni"
 	"github.com/cnikit/cnikit/cni/install"
@@ -189,16 +187,15 @@ func (c Conflist) chain() (chain []conflist.ChainedPlugin) {
 }
 
 // Main is the whole program: it executes the command in os.Args, and exits.
+//
+// SIGINT and SIGTERM end the command's context, and a second signal kills the program.
 func Main(c Config) {
 	if os.Getenv("GOGC") == "" {
 		paceGC()
 	}
 
-	//nolint:forbidigo // Main owns the process
-	ctx, stop := signal.NotifyContext(context.Background(), os.Interrupt, syscall.SIGTERM)
-	code := Execute(ctx, c, os.Args[1:], os.Stdout, os.Stderr)
-	stop()
-	os.Exit(code)
+	ctx := cli.UntilSignal(context.Background()) //nolint:forbidigo // Main owns the process
+	os.Exit(executeOrExit(ctx, c, os.Args[1:], os.Stdout, os.Stderr, os.Exit))
 }
 
 // paceGC applies gcPercent now, and again after each garbage collection.
@@ -220,10 +217,18 @@ func gcPercent(liveBytes uint64) int {
 // Execute runs the command in args, which do not include the name of the program. It returns the exit code: 0, 1 after
 // an error, or 2 if the command has printed something that needs attention.
 func Execute(ctx context.Context, c Config, args []string, stdout, stderr io.Writer) int {
+	return executeOrExit(ctx, c, args, stdout, stderr, nil)
+}
+
+// executeOrExit is [Execute] with a value for [cli.Program].Exit.
+func executeOrExit(ctx context.Context, c Config, args []string, stdout, stderr io.Writer, exit func(code int)) int {
 	c.servePlugin()
 	o := newOptions(c, stdout, stderr)
 	defer o.closeBackend()
-	return o.program().Execute(ctx, args)
+
+	p := o.program()
+	p.Exit = exit
+	return p.Execute(ctx, args)
 }
 
 // Run is the run command with the given flags: it keeps this node in sync until ctx ends, and then returns nil. It

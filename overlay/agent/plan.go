@@ -16,7 +16,7 @@ import (
 
 func planCommand(o *options) cli.Command {
 	return o.inherit(cli.Command{
-		Name:  "plan",
+		Name: "plan", ReadOnly: true,
 		About: "preview the changes that run would make on this node",
 		Text: `
 Reads the nodes once and prints what run would create (+), change (~) or delete (-) on this

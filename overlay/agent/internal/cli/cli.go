@@ -35,6 +35,9 @@ type Program struct {
 	Name, About    string
 	Commands       []Command // the first is the default
 	Stdout, Stderr io.Writer
+
+	// Exit ends the process if a read-only command is still busy shortly after its context has ended. It may be nil.
+	Exit func(code int)
 }
 
 // A Command is a subcommand of a program.
@@ -51,6 +54,9 @@ type Command struct {
 	Defaults func(ctx context.Context, given map[string]string) []string
 
 	Run func(context.Context, *Flags) error
+
+	// ReadOnly means that the command has nothing to clean up, so the process may end at any point.
+	ReadOnly bool
 }
 
 // Execute runs the command in the arguments, prints its error and returns the exit code.
@@ -81,6 +87,10 @@ func (p Program) Dispatch(ctx context.Context, args []string) error {
 	if err != nil {
 		return err
 	}
+	if c.ReadOnly && p.Exit != nil {
+		defer p.exitIfBusy(ctx)()
+	}
+
 	f, err := c.NewFlags()
 	if err != nil {
 		return err

@@ -147,6 +147,8 @@ func connect(ctx context.Context, address string, timeout time.Duration) (r resu
 		return r, err
 	}
 	defer conn.Close() //nolint:errcheck // the answers prove the writes
+	stop := context.AfterFunc(ctx, func() { _ = conn.Close() })
+	defer stop()
 
 	// Bulk data alone proves little: virtual links pass it as offloaded packets, whatever their MTU.
 	for _, size := range []int{1, fullSegment(conn.LocalAddr().(*net.TCPAddr).IP), bulkBytes} {

@@ -1,6 +1,7 @@
 package echo
 
 import (
+	"context"
 	"io"
 	"net"
 	"net/http/httptest"
@@ -74,6 +75,20 @@ func TestTryAPINeedsAHandshake(t *testing.T) {
 
 func TestTryGivesUp(t *testing.T) {
 	assert.NotEmpty(t, tryAll(t.Context(), []string{"127.0.0.1:0"}, nil, time.Millisecond)["127.0.0.1:0"].Error)
+}
+
+func TestAnExchangeEndsWithItsContext(t *testing.T) {
+	ctx, cancel := context.WithCancel(t.Context())
+	defer cancel()
+	silent := server(t, func(conn net.Conn) {
+		defer conn.Close()
+		_, _ = io.CopyN(io.Discard, conn, 1)
+		cancel()
+		_, _ = io.Copy(io.Discard, conn)
+	})
+
+	_, err := connect(ctx, silent, time.Minute)
+	require.ErrorIs(t, err, net.ErrClosed)
 }
 
 func TestServeEndsByItself(t *testing.T) {

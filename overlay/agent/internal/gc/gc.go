@@ -84,11 +84,12 @@ func (s Settings) Print(ctx context.Context, to io.Writer) error {
 		all = append(all, s.sweep(ctx, s.checkPods)...)
 	}
 
-	var failure, found error
+	var failures []error
+	var found error
 	for _, r := range all {
 		switch r.result {
 		case resultFailed:
-			failure = errors.Join(failure, errors.New(r.String()))
+			failures = append(failures, errors.New(r.String()))
 			continue
 		case resultStale, resultKept, resultBroken:
 			found = cli.Findings("some attachments need attention")
@@ -99,7 +100,7 @@ func (s Settings) Print(ctx context.Context, to io.Writer) error {
 	if len(all) == 0 {
 		fmt.Fprintln(to, "nothing to do")
 	}
-	return cmp.Or(failure, found)
+	return cmp.Or(errors.Join(failures...), found)
 }
 
 // The results of GC and CHECK.
@@ -214,6 +215,10 @@ func (s Settings) collect(ctx context.Context, list *chain.List, note func(resul
 	doubt := incompleteReason(list, all)
 	var valid []cni.Attachment
 	for _, a := range all {
+		if err := ctx.Err(); err != nil {
+			return err
+		}
+
 		result, reason := "", ""
 		if !a.listed {
 			result, reason = s.collectOne(ctx, list, a, doubt)
@@ -284,6 +289,9 @@ func (s Settings) checkPods(ctx context.Context, list *chain.List, note func(res
 			return err
 		}
 		for _, a := range all {
+			if err := ctx.Err(); err != nil {
+				return err
+			}
 			if !a.running || (again && !suspects[a.Attachment]) {
 				continue
 			}
