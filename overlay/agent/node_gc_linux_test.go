@@ -36,7 +36,7 @@ func (*twoSandboxes) ListPodSandbox(context.Context,
 }
 
 // serveCRI returns the socket of [twoSandboxes].
-func serveCRI(t *testing.T) string {
+func serveCRI(t testing.TB) string {
 	listener, err := net.Listen("unix", filepath.Join(testenv.RunDir(t), "cri")) // t.TempDir may be too long for a socket
 	require.NoError(t, err)
 	server := grpc.NewServer()
