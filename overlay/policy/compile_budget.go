@@ -351,6 +351,22 @@ func (x *index) costWith(a usage, d *draft, at depth) cost {
 	return total
 }
 
+// roomPerSet returns how many elements each peer set can gain before a policy might be refused, and 0 if one is.
+// Call it after compile.
+func (x *index) roomPerSet() int {
+	if len(x.rules.refused) > 0 {
+		return 0
+	}
+
+	var all usage
+	for _, d := range slices.Concat(slices.Collect(maps.Values(x.drafts)), slices.Collect(maps.Values(x.clusterDrafts))) {
+		all = all.add(d, x.costWith(all, d, ofPods))
+	}
+
+	limit, _ := x.limits() // the smallest one
+	return max(0, limit[elements]-all.used[elements]) / max(1, all.used[setCount])
+}
+
 // costOf returns the cost of a peer set at a depth, and measures it first if necessary. A range takes two elements.
 func (x *index) costOf(m *setCost, g *peerSet, at depth) cost {
 	c := cost{setCount: 1, elements: 2 * len(g.spans)}

@@ -64,8 +64,16 @@ func (c comparison) parties(ends []End, ports []string) (all []*party) {
 	return all
 }
 
-// isRunning reports whether the party is a known pod with an IP.
-func (p *party) isRunning() bool { return p.pod != nil && p.at.IsValid() }
+// mayShare reports whether the pod p gives a peer the same verdict as any other pod with its treatment does. A peer
+// without an IP must be placed, which must not change what the budget of p's node admits; see [index.roomPerSet].
+func (p *party) mayShare(peer *party, room int) bool {
+	if peer.pod == nil || peer.pod == p.pod {
+		return false
+	}
+
+	sameNode := p.Node != "" && p.Node == peer.Node
+	return peer.at.IsValid() || (!sameNode && len(peer.pod.Ports) < room)
+}
 
 // verdicts yields one direction's verdict for each pair. It takes one pod after the other, so that the pod's node is
 // compiled once for all peers.
@@ -74,12 +82,12 @@ func (c comparison) verdicts(d direction, pods, peers []*party) iter.Seq2[partyP
 		shared := map[treatment][]Verdict{} // by the peer's place in peers; "": not judged yet
 		for _, pod := range pods {
 			var known []Verdict
-			if pod.isRunning() {
-				t := c.treatmentOf(pod, d)
+			room := 0
+			if t, found := c.treatmentOf(pod, d); found {
 				if shared[t] == nil {
 					shared[t] = make([]Verdict, len(peers))
 				}
-				known = shared[t]
+				known, room = shared[t], c.simulation.roomPerSet()
 			}
 
 			for i, peer := range peers {
@@ -93,7 +101,7 @@ func (c comparison) verdicts(d direction, pods, peers []*party) iter.Seq2[partyP
 				}
 
 				verdict := new(Verdict)
-				if known != nil && peer.isRunning() && peer.at != pod.at {
+				if known != nil && pod.mayShare(peer, room) {
 					verdict = &known[i]
 				}
 				if *verdict == "" {
@@ -109,7 +117,7 @@ func (c comparison) verdicts(d direction, pods, peers []*party) iter.Seq2[partyP
 	}
 }
 
-// A treatment is all that decides a running pod's verdicts for other running pods. Replicas usually share it.
+// A treatment is all that decides a pod's verdicts for other pods. Replicas usually share it.
 type treatment struct {
 	chain     string // its name covers what the node's budget has refused; empty if the pod is not isolated
 	namespace string // for audit mode
@@ -117,17 +125,18 @@ type treatment struct {
 	port      uint16
 }
 
-// treatmentOf compiles the rules of a running pod's node.
-func (c comparison) treatmentOf(p *party, d direction) treatment {
+// treatmentOf compiles the rules of a pod's node. It reports false for other ends, and if the pod cannot get an IP.
+func (c comparison) treatmentOf(p *party, d direction) (treatment, bool) {
 	s := c.simulation
-	s.reset()
-	s.moveTo(p.nodeName())
-	s.place(p.endpoint)
+	ev := evaluation{index: s.index, direction: d, pod: p.endpoint}
+	if p.pod == nil || s.placeSubject(&ev) != nil {
+		return treatment{}, false
+	}
 	s.update()
 
 	t := treatment{namespace: p.Namespace, protocol: p.protocol, port: p.port}
-	if chain := s.rules.isolated[d][p.at]; chain != nil {
+	if chain := s.rules.isolated[d][ev.pod.at]; chain != nil {
 		t.chain = chain.name
 	}
-	return t
+	return t, true
 }

@@ -78,6 +78,29 @@ func TestReplicasDifferByTheBudgetsOfTheirNodes(t *testing.T) {
 	require.Equal(t, [][]Verdict{{Allowed}, {Allowed}, {Denied}}, table[0])
 }
 
+func TestAPeerWithoutAnIPCanExceedTheBudgetOfOneNode(t *testing.T) {
+	c := Cluster{Pods: []Pod{{Namespace: "x", Name: "web"}}}
+	ends := []End{podEnd("web")}
+	for i, placed := range [][2]string{{"db", "a"}, {"db", "b"}, {"other", "b"}} {
+		c.Pods = append(c.Pods, Pod{
+			Namespace: "x", Name: fmt.Sprint(i), Node: placed[1], Labels: NewLabels(map[string]string{"app": placed[0]}),
+			Addresses: []netip.Addr{netip.AddrFrom4([4]byte{10, 0, 0, byte(1 + i)})},
+		})
+		ends = append(ends, podEnd(fmt.Sprint(i)))
+	}
+
+	// Each port of web is an element, once it has an IP. Only the smaller policy then fits on the node b.
+	for name, count := range map[string]int{"db": 60_000, "other": 50_000} {
+		c.Pods[0].Ports = append(c.Pods[0].Ports,
+			repeated(count, func(i int) NamedPort { return NamedPort{name, TCP, uint16(1 + i)} })...)
+		rule := Rule{Ports: []Port{{Protocol: TCP, Name: name}}}
+		c.Policies = append(c.Policies, Policy{Namespace: "x", Name: name, Pods: app(name), Egress: &Isolation{[]Rule{rule}}})
+	}
+
+	table := newSimulation(c).Verdicts(Question{}, ends[1:3], ends[:1], []string{"80"})
+	require.Equal(t, [][][]Verdict{{{Allowed}}, {{Denied}}}, table)
+}
+
 func TestANamedPortOfAPodWithoutAnIPDoesNotHideAnIPBlock(t *testing.T) {
 	c := guardedDB(Rule{})
 	c.Pods[0].Addresses = nil
