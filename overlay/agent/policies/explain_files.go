@@ -102,7 +102,7 @@ func (s *scenario) explain(q policy.Question) (policy.Explanation, error) {
 	}
 
 	s.warnOfGaps(e)
-	s.warnOfIdlePolicies(e, in.namespaces)
+	s.warnOfIdlePolicies(e)
 	s.warnOfServices(e, q.Port, in.servers)
 	return e, nil
 }
@@ -212,11 +212,12 @@ func bareNamespace(name string) policy.Namespace {
 
 // cluster converts the manifests, and adds the pods' Namespaces where they are missing.
 func (s *scenario) cluster() policy.Cluster {
-	c := policy.Cluster{Policies: s.Policies, ClusterPolicies: s.ClusterPolicies, Namespaces: slices.Clone(s.Namespaces)}
+	c := policy.Cluster{Policies: s.Policies, ClusterPolicies: s.ClusterPolicies}
 
 	known := map[string]bool{}
-	for _, n := range c.Namespaces {
+	for _, n := range s.Namespaces {
 		known[n.Name] = true
+		c.Namespaces = append(c.Namespaces, policykube.ConvertNamespace(n))
 	}
 
 	taken := map[netip.Addr]bool{}

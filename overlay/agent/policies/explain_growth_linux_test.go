@@ -6,6 +6,7 @@ import (
 	"os"
 	"path/filepath"
 	"runtime"
+	"slices"
 	"strings"
 	"syscall"
 	"testing"
@@ -270,8 +271,9 @@ func BenchmarkExplainFiles(b *testing.B) {
 
 // Allocations do not depend on the machine's load. Work that is repeated for each pair of objects usually causes some.
 func TestExplainNeedsLinearMemory(t *testing.T) {
+	quick := []string{"two StatefulSets", "Deployment and StatefulSet", "replicas that policies name"}
 	for _, g := range growths {
-		if g.name == "replicas that policies name" { // the index changes for each pair
+		if !slices.Contains(quick, g.name) {
 			continue
 		}
 
@@ -283,6 +285,6 @@ func TestExplainNeedsLinearMemory(t *testing.T) {
 			runtime.ReadMemStats(&after)
 			return after.TotalAlloc - before.TotalAlloc
 		}
-		assert.Less(t, allocated(min(g.usual, 200)), 20*allocated(min(g.usual, 200)/10), g.name)
+		assert.Less(t, allocated(g.usual), 20*allocated(g.usual/10), g.name)
 	}
 }

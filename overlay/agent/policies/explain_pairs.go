@@ -24,7 +24,6 @@ type inquiry struct {
 	question         policy.Question
 	clients, servers []party
 
-	namespaces []policy.Namespace // of the cluster
 	simulation opaque.Simulation[policy.Question, policy.End, policy.Explanation, policy.Verdict]
 	blocks     struct{ any, ipv6 bool } // whether the rules have such ipBlocks or networks
 }
@@ -54,9 +53,9 @@ func (s *scenario) newInquiry(q policy.Question) (in *inquiry, err error) {
 	}
 
 	in.blocks.any, in.blocks.ipv6 = s.hasBlocks(netip.Addr.IsValid), s.hasBlocks(netip.Addr.Is6)
-	c := s.cluster()
-	in.namespaces = c.Namespaces
-	if _, err := policy.Explain(c, policy.Question{}); !errors.As(err, &in.simulation) { // see opaque.Simulation
+
+	// The error for an empty question has the simulation; see [opaque.Simulation].
+	if _, err := policy.Explain(s.cluster(), policy.Question{}); !errors.As(err, &in.simulation) {
 		return nil, fmt.Errorf("index the manifests: %w", err)
 	}
 	return in, nil

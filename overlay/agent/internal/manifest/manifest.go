@@ -19,19 +19,18 @@ import (
 	kjson "k8s.io/apimachinery/pkg/util/json"
 
 	"github.com/cnikit/cnikit/overlay/policy"
-	policykube "github.com/cnikit/cnikit/overlay/policy/kube"
 )
 
 // Objects are the content of manifests. Each list is sorted by namespace and name.
 type Objects struct {
 	Policies        []policy.Policy
 	ClusterPolicies []policy.ClusterPolicy
-	Namespaces      []policy.Namespace
 
-	Pods      []*corev1.Pod
-	Workloads []Workload
-	Nodes     []*corev1.Node
-	Services  []*corev1.Service
+	Namespaces []*corev1.Namespace
+	Pods       []*corev1.Pod
+	Workloads  []Workload
+	Nodes      []*corev1.Node
+	Services   []*corev1.Service
 
 	Warnings []string // each with its file
 }
@@ -122,7 +121,7 @@ func (r *reader) finish() (*Objects, error) {
 		case policy.ClusterPolicy:
 			o.ClusterPolicies = append(o.ClusterPolicies, v)
 		case *corev1.Namespace:
-			o.Namespaces = append(o.Namespaces, policykube.ConvertNamespace(v))
+			o.Namespaces = append(o.Namespaces, v)
 		case *corev1.Pod:
 			o.Pods = append(o.Pods, v)
 		case Workload:

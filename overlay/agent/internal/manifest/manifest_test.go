@@ -11,6 +11,7 @@ import (
 	"github.com/stretchr/testify/require"
 
 	"github.com/cnikit/cnikit/overlay/policy"
+	policykube "github.com/cnikit/cnikit/overlay/policy/kube"
 )
 
 const (
@@ -83,7 +84,7 @@ func TestTheDefaultsOfTheAPIServer(t *testing.T) {
 		Namespace: "ns", Name: "p", Ingress: &policy.Isolation{},
 		Egress: &policy.Isolation{Allow: []policy.Rule{{Ports: []policy.Port{{Protocol: policy.TCP, Number: 80}}}}},
 	}}, o.Policies)
-	name, _ := o.Namespaces[0].Labels.Get("kubernetes.io/metadata.name")
+	name, _ := policykube.ConvertNamespace(o.Namespaces[0]).Labels.Get("kubernetes.io/metadata.name")
 	assert.Equal(t, "shop", name)
 }
 
