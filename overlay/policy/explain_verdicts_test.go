@@ -105,7 +105,8 @@ func TestANamedPortOfAPodWithoutAnIPDoesNotHideAnIPBlock(t *testing.T) {
 	c := guardedDB(Rule{})
 	c.Pods[0].Addresses = nil
 	rule := Rule{[]Peer{blockPeer("10.9.0.0/16", "10.9.7.0/24")}, []Port{{Protocol: TCP, Name: "sql"}}}
-	c.Policies = append(c.Policies, Policy{Namespace: "x", Name: "web", Pods: app("web"), Egress: &Isolation{[]Rule{rule}}})
+	c.Policies = append(c.Policies,
+		Policy{Namespace: "x", Name: "web", Pods: app("web"), Egress: &Isolation{[]Rule{rule}}})
 
 	q := webToDB("sql")
 	q.To.Within = []netip.Prefix{netip.MustParsePrefix("10.9.0.0/16")}

@@ -229,7 +229,8 @@ func (in *inquiry) assumptions(p pair) (notes []string) {
 	for _, pod := range []*corev1.Pod{from.pod, to.pod} {
 		if pod != nil && pod.Kind == standIn {
 			w := pod.OwnerReferences[0]
-			notes = append(notes, fmt.Sprintf("pod %s/%s stands for a pod of the %s %s", pod.Namespace, pod.Name, w.Kind, w.Name))
+			notes = append(notes,
+				fmt.Sprintf("pod %s/%s stands for a pod of the %s %s", pod.Namespace, pod.Name, w.Kind, w.Name))
 		}
 	}
 
