@@ -40,7 +40,8 @@ type party struct {
 // newInquiry resolves the ends of a question, and indexes the cluster with their stand-ins.
 func (s *scenario) newInquiry(q policy.Question) (in *inquiry, err error) {
 	from, to := s.replicas(q.From), s.replicas(q.To)
-	if from, to = withoutOnly(from, to), withoutOnly(to, from); len(from) == 0 {
+	from, to = withoutOnly(from, to), withoutOnly(to, from)
+	if len(from) == 0 {
 		from, to = []policy.End{q.From}, []policy.End{q.To} // both name one pod
 	}
 
