@@ -63,7 +63,8 @@ func disableIPv6(t testing.TB, ns *cnitest.Namespace) {
 	}))
 }
 
-// withReference returns a node with the reference plugins, configured as flannel does.
+// withReference returns a node with the reference plugins, configured as flannel does. Only portmap's backend is added,
+// because it would otherwise run iptables twice in each call to choose one.
 func withReference(t testing.TB) *podNode {
 	const plugins = "github.com/containernetworking/plugins/plugins/"
 	r := newPodNode(t)
@@ -74,7 +75,7 @@ func withReference(t testing.TB) *podNode {
 	r.list, err = chain.Parse([]byte(`{"cniVersion": "1.0.0", "name": "reference", "plugins": [
 		{"type": "bridge", "isDefaultGateway": true, "hairpinMode": true, "mtu": 1450,
 			"ipam": {"type": "host-local", "subnet": "10.244.0.0/20"}},
-		{"type": "portmap", "capabilities": {"portMappings": true}}]}`))
+		{"type": "portmap", "backend": "nftables", "capabilities": {"portMappings": true}}]}`))
 	require.NoError(t, err)
 	return r
 }
@@ -317,7 +318,7 @@ func reportAgentCPU(b *testing.B, nodes ...namedNode) {
 
 func TestBothSidesStartPods(t *testing.T) {
 	testenv.Long(t)
-	testenv.Tool(t, "iptables")
+	testenv.Tool(t, "nft")
 	for _, r := range []*podNode{withAgent(t, 2, isolation()), withReference(t)} {
 		r.fill(1).cycle(1, true) // with a host port
 
