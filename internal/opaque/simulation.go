@@ -2,9 +2,6 @@ package opaque
 
 // A Simulation answers many questions about one cluster, which it indexes only once. The type parameters are
 // policy.Question, End, Explanation and Verdict. It is not safe for concurrent use.
-//
-// The agent's explain command needs it for the pods of StatefulSets, but it is not part of package policy's API. So it
-// travels in the error that policy.Explain returns for an empty question, where [errors.As] finds it.
 type Simulation[Question, End, Explanation, Verdict any] interface {
 	// Explain is policy.Explain for the cluster.
 	Explain(q Question) (Explanation, error)
@@ -13,3 +10,7 @@ type Simulation[Question, End, Explanation, Verdict any] interface {
 	// indexed by client and server. It has the verdict of each connection that Explain would return, or none for an error.
 	Verdicts(q Question, clients, servers []End, ports []string) [][][]Verdict
 }
+
+// NewSimulation returns the [Simulation] of a policy.Cluster. The agent's explain command needs one for the pods of
+// StatefulSets. Package policy sets this variable, so that it need not export the function.
+var NewSimulation func(cluster any) any //nolint:gochecknoglobals // it is constant after initialization

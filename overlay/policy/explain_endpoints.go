@@ -2,6 +2,7 @@ package policy
 
 import (
 	"cmp"
+	"errors"
 	"fmt"
 	"maps"
 	"net/netip"
@@ -92,7 +93,7 @@ func (e *explainer) identify(end End) (endpoint, error) {
 	case a.IsValid():
 		return e.byAddress(end, a), nil
 	}
-	return endpoint{}, emptyEndError{}
+	return endpoint{}, errors.New("the source or destination is empty; specify a pod or an address")
 }
 
 // endpointAt returns the pod that owns an IP, or an unnamed endpoint if there is none.

@@ -26,6 +26,11 @@ type simulation struct {
 
 var _ opaque.Simulation[Question, End, Explanation, Verdict] = (*simulation)(nil)
 
+//nolint:gochecknoinits // package opaque cannot import this one
+func init() {
+	opaque.NewSimulation = func(cluster any) any { return newSimulation(cluster.(Cluster)) }
+}
+
 type podName struct{ namespace, name string }
 
 // A viewpoint is the part of an evaluation that decides the pod's IP and the boundaries.
@@ -46,22 +51,10 @@ func newSimulation(c Cluster) *simulation {
 	return s
 }
 
-// An emptyEndError is the error for a question that lacks an end. It hands the simulation to the agent; see
-// [opaque.Simulation].
-type emptyEndError struct{ *simulation }
-
-func (emptyEndError) Error() string {
-	return "the source or destination is empty; specify a pod or an address"
-}
-
 // Explain implements [opaque.Simulation].
 func (s *simulation) Explain(q Question) (Explanation, error) {
 	s.reset()
-	e, err := (&explainer{Question: q, known: s.index, simulate: s.decision}).explain()
-	if errors.As(err, new(emptyEndError)) {
-		err = emptyEndError{s}
-	}
-	return e, err
+	return (&explainer{Question: q, known: s.index, simulate: s.decision}).explain()
 }
 
 // decision returns the verdict of a direction on the pod's node, with its reasons.

@@ -2,7 +2,6 @@ package policies
 
 import (
 	"cmp"
-	"errors"
 	"fmt"
 	"iter"
 	"net/netip"
@@ -24,9 +23,11 @@ type inquiry struct {
 	question         policy.Question
 	clients, servers []party
 
-	simulation opaque.Simulation[policy.Question, policy.End, policy.Explanation, policy.Verdict]
+	simulation simulation
 	blocks     struct{ any, ipv6 bool } // whether the rules have such ipBlocks or networks
 }
+
+type simulation = opaque.Simulation[policy.Question, policy.End, policy.Explanation, policy.Verdict]
 
 // A party is a client or a server.
 type party struct {
@@ -54,11 +55,7 @@ func (s *scenario) newInquiry(q policy.Question) (in *inquiry, err error) {
 	}
 
 	in.blocks.any, in.blocks.ipv6 = s.hasBlocks(netip.Addr.IsValid), s.hasBlocks(netip.Addr.Is6)
-
-	// The error for an empty question has the simulation; see [opaque.Simulation].
-	if _, err := policy.Explain(s.cluster(), policy.Question{}); !errors.As(err, &in.simulation) {
-		return nil, fmt.Errorf("index the manifests: %w", err)
-	}
+	in.simulation = opaque.NewSimulation(s.cluster()).(simulation)
 	return in, nil
 }
 
