@@ -2,7 +2,6 @@ package nl
 
 import (
 	"net"
-	"slices"
 	"time"
 
 	"github.com/vishvananda/netlink"
@@ -38,9 +37,17 @@ func (c *Conn) missesLocalRoute() (bool, error) {
 		return false, err
 	}
 
+	type local struct {
+		link int
+		ip   string
+	}
+	routed := make(map[local]bool, len(routes))
+	for _, r := range routes {
+		routed[local{r.LinkIndex, r.Dst.IP.String()}] = true
+	}
+
 	for _, a := range addrs {
-		isItsRoute := func(r netlink.Route) bool { return r.LinkIndex == a.LinkIndex && r.Dst.IP.Equal(a.IP) }
-		if a.Flags&unix.IFA_F_TENTATIVE != 0 || slices.ContainsFunc(routes, isItsRoute) {
+		if a.Flags&unix.IFA_F_TENTATIVE != 0 || routed[local{a.LinkIndex, a.IP.String()}] {
 			continue
 		}
 
