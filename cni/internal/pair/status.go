@@ -71,10 +71,20 @@ func (a *Attachment) tryRanges(fits func() error) error {
 		return nil
 	}
 
-	for _, set := range rangeSetsOf(a.raw) {
+	// One check usually covers all sets. A check for each would read the node's addresses again and again.
+	sets := rangeSetsOf(a.raw)
+	var firsts []configuredRange
+	for _, set := range sets {
+		firsts = append(firsts, set[:min(1, len(set))]...)
+	}
+	if a.tryContainer(fits, firsts...) == nil {
+		return nil
+	}
+
+	for _, set := range sets {
 		var err error
 		for _, r := range set {
-			if err = a.tryRange(r, fits); err == nil {
+			if err = a.tryContainer(fits, r); err == nil {
 				break
 			}
 		}
@@ -85,29 +95,41 @@ func (a *Attachment) tryRanges(fits func() error) error {
 	return nil
 }
 
-// tryRange sets the layout of a container from a range, and checks it.
-func (a *Attachment) tryRange(r configuredRange, fits func() error) (err error) {
+// tryContainer sets the layout of a container with an address from each range, and checks it.
+func (a *Attachment) tryContainer(fits func() error, ranges ...configuredRange) (err error) {
+	var ips []cni.IP
+	for _, r := range ranges {
+		if ip, known := r.sampleIP(); known {
+			ips = append(ips, ip)
+		}
+	}
+	if len(ips) == 0 {
+		return nil
+	}
+
+	if a.Layout, err = a.buildLayout(&cni.Result{IPs: ips}); err != nil {
+		return err
+	}
+	for _, ip := range ips {
+		if err := a.checkFamily(ip.Address.Masked()); err != nil {
+			return err
+		}
+	}
+	return fits()
+}
+
+// sampleIP returns an address that the range may give to a container, and whether it can guess one.
+func (r configuredRange) sampleIP() (cni.IP, bool) {
 	subnet, gateway := r.subnet(), r.gatewayAddr()
 	if !subnet.IsValid() {
-		return nil // the IPAM plugin has accepted it, so it has a form that we don't know
+		return cni.IP{}, false // the IPAM plugin has accepted it, so it has a form that we don't know
 	}
 
 	addr := subnet.Addr().Next()
 	if addr == gateway {
 		addr = addr.Next()
 	}
-	sample := cni.IP{Address: netip.PrefixFrom(addr, subnet.Bits()), Gateway: gateway}
-	if !subnet.Contains(addr) {
-		return nil // too small to guess
-	}
-
-	if a.Layout, err = a.buildLayout(&cni.Result{IPs: []cni.IP{sample}}); err != nil {
-		return err
-	}
-	if err := a.checkFamily(subnet); err != nil {
-		return err
-	}
-	return fits()
+	return cni.IP{Address: netip.PrefixFrom(addr, subnet.Bits()), Gateway: gateway}, subnet.Contains(addr)
 }
 
 // checkFamily refuses a subnet whose family the kernel lacks, or for which the node cannot be the gateway.
