@@ -45,13 +45,12 @@ func matcherOf(filters []Filter) func(Flow) bool {
 // flushInKernel reports whether the kernel has deleted the entries that match the filters. An older kernel takes such a
 // request for the incomplete tuple of one entry, and refuses it.
 func flushInKernel(socket scanner, filters []Filter) bool {
-	var ipv6Works bool
+	hasIPv6 := slices.ContainsFunc(filters, func(f Filter) bool { return f.Src.Is6() })
+	if hasIPv6 && !comparesIPv6(socket) {
+		return false
+	}
+
 	for _, f := range filters {
-		if f.Src.Is6() && !ipv6Works {
-			if ipv6Works = comparesIPv6(socket); !ipv6Works {
-				return false
-			}
-		}
 		if send(socket, conntrackDelete, 0, f.request()) != nil {
 			return false
 		}
