@@ -188,7 +188,10 @@ func (c *cacheIndex) near(k key, at pathTarget) iter.Seq[entry] {
 }
 
 func (c *cacheIndex) build() {
-	c.byContainer, c.byPath, c.byInode = map[string][]int{}, map[string][]int{}, map[uint64][]int{}
+	c.byContainer = map[string][]int{}
+	c.byPath = map[string][]int{}
+	c.byInode = map[uint64][]int{}
+
 	for i, e := range c.entries {
 		c.byContainer[e.key.containerID] = append(c.byContainer[e.key.containerID], i)
 		if r := e.record; r != nil {

@@ -151,7 +151,8 @@ func (s *simulation) moveTo(node string) {
 		return
 	}
 
-	s.node, s.local, s.stale = node, map[netip.Addr]bool{}, true
+	s.node, s.stale = node, true
+	s.local = map[netip.Addr]bool{}
 	for _, a := range s.addressesOn[node] {
 		s.local[a] = true
 	}

@@ -158,8 +158,11 @@ func (in *inquiry) portOf(to party) string {
 // ask returns the compiler's explanation for a pair.
 func (in *inquiry) ask(p pair, assume guess) (policy.Explanation, error) {
 	from, to := in.clients[p.client:][:1], in.servers[p.server:][:1]
+
 	q := in.question
-	q.From, q.To, q.Port = endsOf(from, to, assume)[0], endsOf(to, from, assume)[0], in.portOf(to[0])
+	q.From = endsOf(from, to, assume)[0]
+	q.To = endsOf(to, from, assume)[0]
+	q.Port = in.portOf(to[0])
 	return in.simulation.Explain(q)
 }
 

@@ -186,6 +186,7 @@ func (r *reader) convert(m manifest) (any, error) {
 	if known, err := r.checkKind(m); !known {
 		return nil, err
 	}
+
 	switch m.group + "/" + m.kind {
 	case networkingGroup + "/NetworkPolicy":
 		return r.networkPolicy(m)
