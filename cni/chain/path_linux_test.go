@@ -6,6 +6,7 @@ import (
 	"os"
 	"os/exec"
 	"path/filepath"
+	"slices"
 	"strings"
 	"testing"
 
@@ -376,4 +377,25 @@ func TestGCExaminesEachRecordOnce(t *testing.T) {
 		})
 	}
 	assert.Less(t, allocations(30), 15*allocations(3))
+}
+
+// Two containers may name one namespace by different paths. GC of one must not take the interface of the other.
+func TestCacheIndexFindsARivalUnderAnotherPath(t *testing.T) {
+	testenv.Root(t)
+	path, alias := filepath.Join(t.TempDir(), "netns"), filepath.Join(t.TempDir(), "alias")
+	ns, err := netns.Create(path)
+	require.NoError(t, err)
+	t.Cleanup(func() { assert.NoError(t, errors.Join(ns.Close(), netns.Remove(path))) })
+	require.NoError(t, os.Symlink(path, alias))
+
+	at := inspectPath(path, "eth0")
+	d := deletion{key: key{"net", "stale", "eth0"}}
+	for name, id := range map[string]*identity{"our record": identify(alias), "libcni's record": nil} {
+		r := record{Network: "net", ContainerID: "running", IfName: "eth0", NetNS: alias, Identity: id}
+		rival := entry{key: r.key(), record: &r}
+		require.True(t, d.isRival(rival, at, hostRefs{ifName: "eth0"}), name)
+
+		index := cacheIndex{entries: []entry{rival}}
+		assert.Contains(t, slices.Collect(index.near(d.key, at)), rival, name)
+	}
 }
