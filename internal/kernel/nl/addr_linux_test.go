@@ -8,6 +8,7 @@ import (
 	"github.com/vishvananda/netlink"
 	"golang.org/x/sys/unix"
 
+	"github.com/cnikit/cnikit/internal/kernel/nl"
 	"github.com/cnikit/cnikit/internal/test/testenv"
 )
 
@@ -56,4 +57,24 @@ func TestAddressesAreWrittenAsByTheLibrary(t *testing.T) {
 
 func TestAnEmptyAddressIsRefused(t *testing.T) {
 	require.Error(t, open(t).AddAddr(byName("lo"), &netlink.Addr{IPNet: &net.IPNet{}}))
+}
+
+func TestMissingLocalRouteIsFound(t *testing.T) {
+	c := open(t)
+	lo, err := c.Link("lo")
+	require.NoError(t, err)
+	addr := cidr("fd00::1/128")
+	require.NoError(t, c.NS().Do(func() error { return netlink.LinkSetUp(lo) }))
+	require.NoError(t, c.AddAddr(lo, &netlink.Addr{IPNet: addr, Flags: unix.IFA_F_NODAD}))
+
+	require.NoError(t, c.AwaitLocalRoutes())
+	missing, err := nl.MissesLocalRoute(c)
+	require.NoError(t, err)
+	require.False(t, missing)
+
+	local := netlink.Route{Dst: addr, LinkIndex: lo.Attrs().Index, Table: unix.RT_TABLE_LOCAL, Type: unix.RTN_LOCAL}
+	require.NoError(t, c.NS().Do(func() error { return netlink.RouteDel(&local) }))
+	missing, err = nl.MissesLocalRoute(c)
+	require.NoError(t, err)
+	require.True(t, missing)
 }

@@ -18,6 +18,8 @@ func Dump(read func() ([]int, error)) ([]int, error) { return dump(&Conn{}, "lis
 
 func StrictHandle(c *Conn) *netlink.Handle { return c.strict }
 
+func MissesLocalRoute(c *Conn) (bool, error) { return c.missesLocalRoute() }
+
 // BeginUnsendable begins a request that exceeds the send buffer of its socket.
 func BeginUnsendable() error {
 	s := newSocket()
