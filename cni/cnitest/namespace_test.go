@@ -158,7 +158,7 @@ func TestProcesses(t *testing.T) {
 
 	polite := n.Command(t.Context(), "sleep", "1000")
 	require.NoError(t, polite.Start())
-	stubborn := n.Command(t.Context(), "sh", "-c", "trap '' TERM; sleep 1000 & echo ready; wait")
+	stubborn := n.Command(t.Context(), "sh", "-c", "trap '' TERM; sleep 1000 & echo ready; exec sleep 1000")
 	ready, err := stubborn.StdoutPipe()
 	require.NoError(t, err)
 	require.NoError(t, stubborn.Start())
