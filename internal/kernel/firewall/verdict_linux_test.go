@@ -19,6 +19,8 @@ import (
 // load returns a namespace with the rules that a tool reads from its input.
 func load(t *testing.T, tool, rules string) *netns.NS {
 	t.Helper()
+	testenv.NetAdmin(t)
+
 	ns, err := netns.New()
 	require.NoError(t, err)
 	t.Cleanup(func() { require.NoError(t, ns.Close()) })
