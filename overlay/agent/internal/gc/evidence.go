@@ -16,7 +16,7 @@ import (
 )
 
 // findDead returns the leases of the containers that show no sign of life. It reads the leases first, in the order of
-// an ADD, and takes the costly steps only if the links leave some leases unexplained.
+// an ADD, and takes each costlier step only while some leases are still unexplained.
 func (r *Reclaimer) findDead(ctx context.Context, file conflist.File) ([]lease, error) {
 	leases, err := readLeases(ctx, file)
 	if err != nil {
@@ -38,6 +38,11 @@ func (r *Reclaimer) findDead(ctx context.Context, file conflist.File) ([]lease, 
 	if err := r.addKnownToRuntime(ctx, alive); err != nil {
 		return nil, err
 	}
+	leases = slices.DeleteFunc(leases, isAlive)
+	if len(leases) == 0 {
+		return nil, nil
+	}
+
 	if err := addMounted(leases, alive); err != nil {
 		return nil, err
 	}
