@@ -65,8 +65,7 @@ func TestManifestsNameTheImage(t *testing.T) {
 
 // The instructions name containers and labels of the manifests.
 func TestInstructionsFitTheManifests(t *testing.T) {
-	text := manifest(t, "../../../docs/run/install.md") + manifest(t, "../../../docs/run/install-without-helm.md") +
-		manifest(t, "../../../docs/run/uninstall.md")
+	text := manifest(t, "../../../docs/run/install.md") + manifest(t, "../../../docs/run/upgrade.md")
 	for _, image := range matches(t, text, `^sed "s\|(localhost/[^|]+)\|`) {
 		require.Contains(t, matches(t, manifest(t, "cnikit.yaml"), `^ +image: (.*)$`), image)
 	}
