@@ -42,7 +42,8 @@ type Config struct {
 	Filter filter.Config
 
 	// Source returns the source of the nodes. That source reports its errors to onError, and nil when it works again;
-	// the agent shows them in its status. Default: package overlay/file on the file of -topology.
+	// the agent shows them in its status. An error from the source's Run stops the agent.
+	// Default: package overlay/file on the file of -topology.
 	Source func(onError func(error)) (overlay.Source, error)
 
 	Conflist    Conflist
@@ -87,7 +88,8 @@ type Conflist struct {
 	//
 	// The default, "auto", keeps the node's plugin, and gives a new node bridge. A node that lacks br_netfilter and has
 	// no pods gets ptp instead, even if it had the bridge; with a topology file, it leaves the bridge only if "auto" is
-	// set explicitly. A program that has only one of the two plugins always gets that one.
+	// set explicitly. A program that has only one of the two plugins always gets that one. If it has only one of them
+	// under its own name (see [Config].Plugins), new nodes get that one.
 	Plugin string
 	Bridge string // -bridge; default cni0
 
