@@ -22,6 +22,7 @@ type Node struct {
 
 	// Data has the values that the node publishes for the backends of all nodes, such as a public key. It is optional.
 	// [ValidData] has the limits. The values are not secret: each node gets them, and stores them on disk.
+	// A value that disappears from the source is removed at once, so that a node can withdraw a key.
 	Data map[string]string
 
 	// Private has addresses of the node behind NAT. Other sites never send to them. It is optional: of several Addresses

@@ -13,7 +13,7 @@ type Source interface {
 // They must not write into the slices and the map of a [Node], which the source may still use.
 //
 // The three methods are the whole contract. A type that embeds a sink, also a [*Tracker], and overrides them gets
-// every node.
+// every node. Give it the method Unwrap() Sink too, so that [Flush] reaches the embedded sink.
 type Sink interface {
 	Replace(nodes []Node) // all nodes; the first call marks the source as complete
 	Upsert(node Node)     // a node was added or changed
