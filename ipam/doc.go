@@ -25,5 +25,5 @@
 // The package does not change interfaces, routes or the kernel. It uses only the standard library, and net/netip
 // throughout. IPv4 addresses mapped into IPv6 are treated as IPv4; addresses with a zone are refused.
 //
-// [reference]: https://github.com/cnikit/cnikit/blob/main/docs/reference/ipam.md
+// [reference]: https://github.com/cnikit/cnikit/blob/main/docs/reference/plugins.md#one-range-for-a-cluster
 package ipam

@@ -64,6 +64,8 @@
 // off for it. STATUS calls the IPAM plugin, and returns code 50 when the bridge or the kernel would make every ADD
 // fail; the [reference] lists the causes.
 //
+// STATUS can check addresses and forwarding only for the ranges of cnikit-ipam and host-local.
+//
 // If a node agent maintains the connections to other nodes, STATUS can include its state. With [Config.ReadyFile] it
 // returns code 50 while the agent has not reported since the node started, or reports that it is not ready, with the
 // agent's reason as the message; with [Config.TunnelDevice] when that interface is missing or down. A kubelet shows the
@@ -91,7 +93,15 @@
 // DEL with prevResult removes. Containers on the two bridges cannot reach each other.
 //
 // DEL flushes the container's conntrack entries, so that its flows don't reach the next owner of the address. It takes
-// the addresses from prevResult, the namespace or the ipMasq rules.
+// the addresses from prevResult, the namespace or the ipMasq rules. Since Linux 6.12 the kernel finds these entries
+// itself. On older kernels each DEL dumps the table, which takes 10 ms of CPU or more. So does the DEL of an IPv6
+// container on the many kernels that invert a filter for IPv6 addresses. To detect these, DEL creates and deletes an
+// entry in the discard range 100::/64, which a flow log may show.
+//
+// # Netkit
+//
+// As in Cilium's L2 mode, the primary end of a netkit pair stays on the node, so containers cannot touch its eBPF
+// programs. Unlike Cilium's, these pairs pass packets without a program, and clear fwmarks in both directions.
 //
 // # Several ranges
 //

@@ -32,6 +32,13 @@
 // pods. While that table exists, the bridge plugin protects a new pod itself, if its configuration has a readyFile. The
 // [reference] has the rules and their limits.
 //
+// The pinned addresses include a VM's, and one that a chained plugin sets; "bridge fdb" shows them as sticky. On a
+// bridge with an uplink only the address of the pod's own interface is sticky, because a single frame would otherwise
+// take a host's address for good. The table protects the node's Pod CIDRs and every other address of the gateway or a
+// pod, including the link-local one of its MAC address. It also drops frames with two VLAN tags, which could hide a
+// claim. Its rules apply only to ports in one interface group, so the pods of an older release, which never sets that
+// group, ignore a leftover table.
+//
 // A port is a pod's if it has an owner's alias, or leads to a namespace with a leased IP. If the conflist has another
 // project's plugin, a name that begins with "veth" also counts. All other ports stay as they are.
 //

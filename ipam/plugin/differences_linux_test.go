@@ -25,7 +25,7 @@ import (
 var _ = flag.Bool("update", false, "rewrite the golden files")
 
 const (
-	document      = "../../docs/reference/host-local-differences.md"
+	document      = "../../docs/reference/plugins.md"
 	documentBegin = "<!-- differences: begin (written by go test ./ipam/plugin -update) -->\n"
 	documentEnd   = "<!-- differences: end -->"
 )

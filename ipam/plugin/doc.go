@@ -11,9 +11,17 @@
 // the function of Over reads its own keys from [cni.Request].RawConfig. The configuration then needs no ranges, though
 // "exclude" is rejected without them, and CHECK takes the ranges from the allocator's Usage.
 //
-// Several networks can share that allocator: the GC of one keeps the leases of the others, see [ipam.WithNetwork]. If
-// the leases are in a store of your own, which cannot record their network, the plugin remembers it only while its
-// process runs. Use Over then, and open a store for each [cni.Request].Network.
+// # Sharing a pool
+//
+// Several networks can share that allocator: the DEL and GC of one keep the leases of the others, see
+// [ipam.WithNetwork]. So delete a network's pods before you rename it. A store of your own cannot record the network of
+// a lease, and neither can a file system without extended attributes. The plugin then remembers it only while its
+// process runs. In that case use Over, and open a store for each [cni.Request].Network.
+//
+// Several nodes can share a store if each pool has its node's name in [ipam.PoolOptions].Node, as in the example of
+// Over. The store must then keep Node and Pod of each [ipam.Owner]. You can introduce the name while pods run, but
+// disable GC until every node has it. Older leases still work, and GC leaves them alone. Don't rename a node that has
+// leases. To free the leases of a removed node, call Retain with an empty list on a pool with its name.
 //
 // # Commands
 //
@@ -25,8 +33,22 @@
 // code 50 for it, too, and node agents can call [CheckFree]. Before CNI 0.3.0 a result can contain only one address of
 // each family: with more range sets ADD fails, and DEL fails after it has freed the addresses.
 //
+// GC reads the valid attachments from "cni.dev/valid-attachments", or the older "cni.dev/attachments". An empty list
+// frees everything, null frees nothing, and a request without either key is rejected. STATUS doesn't write, so it
+// cannot detect a full file system.
+//
 // The plugin does not change interfaces or namespaces: the plugin that delegates to it does.
 //
-// [reference]: https://github.com/cnikit/cnikit/blob/main/docs/reference/ipam.md
-// [differences from host-local]: https://github.com/cnikit/cnikit/blob/main/docs/reference/host-local-differences.md
+// # Error codes
+//
+//   - 4: IP in CNI_ARGS is not an address.
+//   - 5 or 999, and 50 from STATUS: the directory is full, read-only or inaccessible.
+//   - 7: the configuration is invalid, its CNI version is too old for the number of range sets, or the attachment
+//     already has another address than the requested one.
+//   - 11: the requested address is taken, or the process has too many open files.
+//   - 50: a range set has no free address, or all its free addresses are in quarantine.
+//   - 100: CHECK found that the attachment has lost an address.
+//
+// [reference]: https://github.com/cnikit/cnikit/blob/main/docs/reference/plugins.md#ipam
+// [differences from host-local]: https://github.com/cnikit/cnikit/blob/main/docs/reference/plugins.md#differences-from-host-local
 package plugin

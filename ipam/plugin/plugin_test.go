@@ -345,7 +345,7 @@ func TestCheckFreeOfUnreadable(t *testing.T) {
 }
 
 func TestConfigurationOfTheManual(t *testing.T) {
-	text, err := os.ReadFile("../../docs/reference/ipam.md")
+	text, err := os.ReadFile("../../docs/reference/plugins.md")
 	require.NoError(t, err)
 	_, block, found := strings.Cut(string(text), "```json\n")
 	require.True(t, found)
