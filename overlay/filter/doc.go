@@ -36,7 +36,7 @@
 //
 //   - With a port and a VNI they are VXLAN. Other VXLAN networks and other protocols can share the port.
 //   - With only a port, every datagram to it belongs to the tunnel. Pods then cannot reach that port outside of the
-//     cluster either.
+//     cluster either, even to answer a client, so choose one outside the ephemeral range.
 //   - A tunnel that is [overlay.Description].Authenticated, as WireGuard is, protects itself: all hosts and pods may
 //     send to its port. Masquerading does not give that port to a pod's packets for other nodes. The same goes for
 //     [overlay.Description].SecondPort.
@@ -65,8 +65,36 @@
 //   - No, if it has no global address and is a bridge without ports, or a veth, netkit or tap that is down.
 //   - Yes otherwise.
 //
+// A link that is newer than the set counts as a pod's. If it delivers a node's datagram and the route to that node
+// leads through it, the kernel adds it to the set learned_uplinks. A new uplink thus works while the program is down,
+// unless routing is asymmetric or the kernel lacks nft_fib_inet.
+//
 // The rules see a bridge in place of its ports, so they can't tell pods from nodes if both share a bridge; see the
 // [design].
+//
+// # Containers and Services
+//
+// A node lends its address to the containers and VMs that it masquerades, so the rules also drop these tunnel packets:
+//
+//   - Those that the host would forward to a node for anybody but a node. Other destinations pass, so a nested cluster
+//     such as kind can use the same port and VNI.
+//   - Those to an address of the host that nodes don't send to, unless the host reaches its peers through DNAT rules.
+//   - Those that come from a bridge with a node's address, although the route to that node leads elsewhere. This rule
+//     needs nft_fib_inet. Toward other nodes, it misses a packet that leaves by a link without the node's address.
+//   - Those for a node that were first sent to another port, such as a Service's. Reading a conntrack entry turns
+//     tracking on for the whole host, so a filter without NAT adds this rule only once the host has an entry.
+//
+// # Translated sources
+//
+// The rules masquerade at priority 1000, after iptables (100) and firewalld (110), because a connection keeps its first
+// translation. The rules for [Config].TranslateSources come before kube-proxy's instead, so that its connections also
+// survive a change of the tunnel.
+//
+// The sets clients4 and clients6 hold up to 200 ranges of [Config].Clients each, and stay while the program is down.
+// The node's own addresses are always translated, since its processes can use the tunnel address anyway. The
+// connections of a newly excluded client end at the next scan of the conntrack table, and the pause between two scans
+// is about 50 seconds for 100,000 entries. When the tunnel becomes encrypted, an untranslated connection to a pod IP
+// survives the scan if the pod sends the next packet, because conntrack then takes the pod for the client.
 //
 // # Order
 //
@@ -88,10 +116,14 @@
 // drop. Watch looks at the firewall and the routes every two seconds, and less often the more rules and routes it has
 // to read. Tables of iptables-legacy above 8 MB are not read.
 //
-// Those rules only accept, after the host's own. They accept what pods send, what comes from the tunnel or from other
-// nodes and their pods, and the replies. On a link where the host accepts incoming connections, they also accept all
-// other packets to pods. On other links, they accept DNAT at the host's addresses, such as to a host port, if the input
-// chains would accept the connection. [Backend.ForwardFindings] reports the host ports for which that cannot be told.
+// Obstacles also reports an IPVS service on the tunnel's port. It doesn't detect one that matches a fwmark or all
+// ports, which kube-proxy never creates, or a redirection of the former port while the VXLAN port changes.
 //
-// [design]: https://github.com/cnikit/cnikit/blob/main/docs/design/vxlan.md#the-filter
+// The added rules only accept, after the host's own. They accept what pods send, what comes from the tunnel or from
+// other nodes and their pods, and the replies. On a link where the host accepts incoming connections, they also accept
+// all other packets to pods. On other links, they accept DNAT at the host's addresses, such as to a host port, if the
+// input chains would accept the connection. [Backend.ForwardFindings] reports the host ports for which that cannot be
+// told.
+//
+// [design]: https://github.com/cnikit/cnikit/blob/main/docs/design/overlay.md#the-filter
 package filter

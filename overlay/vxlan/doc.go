@@ -48,8 +48,16 @@
 // of each other: a node without IPv6 Pod CIDRs does not have IPv6 state. Both families
 // run over an IPv4 or an IPv6 underlay; all nodes use the same one.
 //
+// A peer on a direct path must be on the same link. Direct IPv6 routes need an IPv6 address on both nodes, and the
+// underlay's link-local address. If the node's address is on a loopback or dummy interface, all traffic is tunneled.
+// Path, address, uplink and MTU change in place, but another underlay family needs a new device.
+//
+// Narrower routes win over the blackhole of a pod range, such as flannel's during a migration, and so does the host's
+// own route to the whole range. Neighbors don't count toward gc_thresh, because they are permanent.
+//
 // Behind NAT the device sends from the node's private address. The NAT must translate
-// one public address to it in both directions, and keep the destination port.
+// one public address to it in both directions, and keep the destination port. A host that
+// holds its public address sends from it even within its site.
 //
 // # MTU
 //
@@ -70,7 +78,8 @@
 //
 // If a router of an IPv6 underlay answers "packet too big", the routes to that peer get the reported MTU within two
 // seconds. They keep it for an hour after the kernel has forgotten it, unless the program restarts, or the peer's
-// address or uplink changes. Meanwhile, an advisory names the peer.
+// address or uplink changes. Meanwhile, an advisory names the peer. An oversized packet to a hostPort or NodePort on a
+// peer's tunnel address also lowers the learned path MTU for a while.
 //
 // # Cost
 //
@@ -85,6 +94,11 @@
 // the earlier values, and for [Config].Linger after it has seen the last one change. So
 // nodes can change one by one, and back: start the backend, wait for [Backend.Essential],
 // and advertise [Backend.Tunnel].
+//
+// The earlier device is renamed, for example to v5000p4789. Meanwhile, firewalls must accept both ports, and forward
+// from the renamed device. If the new port is taken, the earlier device keeps working. A node keeps devices for at most
+// five other combinations of port and VNI. Before Linux 6.2, a node that changes is cut off until its routes are
+// rewritten.
 //
 // By default the VNI is a part of the device's name and alias. The backend then recognizes the earlier device by its
 // tunnel address and its route protocol, so change neither together with the VNI. The device records that protocol in
@@ -118,6 +132,6 @@
 // stays, because replacing it would lose packets. All other addresses, neighbors and
 // forwarding entries are replaced by those above.
 //
-// [design]: https://github.com/cnikit/cnikit/blob/main/docs/design/vxlan.md
+// [design]: https://github.com/cnikit/cnikit/blob/main/docs/design/overlay.md#vxlan
 // [Port an existing network]: https://github.com/cnikit/cnikit/blob/main/docs/sdk/port-a-network.md
 package vxlan

@@ -40,7 +40,7 @@ func manyPeers(n int) []overlay.Peer {
 	return peers
 }
 
-// The table of docs/design/vxlan.md has the exact number of requests for each event.
+// The table in testdata/operations.md has the exact number of requests for each event.
 func TestOperationsPerEvent(t *testing.T) {
 	f := newFabric(t, 1, filtered)
 	n := f.nodes[0]
@@ -80,7 +80,7 @@ func TestOperationsPerEvent(t *testing.T) {
 	change("both its Pod CIDRs change", p)
 	change("node removed")
 	row("another program deletes an entry", func() { n.Run("ip route del 11.0.9.0/24 proto 155") })
-	documented, _ := testenv.Section(t, "../../docs/design/vxlan.md", "<!-- operations -->", "<!-- end -->")
+	documented, _ := testenv.Section(t, "testdata/operations.md", "<!-- operations -->", "<!-- end -->")
 	assert.Equal(t, strings.TrimSpace(table), strings.TrimSpace(documented))
 
 	// Late events of the steps above may cause observations, but the events of own writes would cause them every time.

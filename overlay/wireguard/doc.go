@@ -10,7 +10,7 @@
 //
 // Each node needs the others' public keys in [overlay.Node].Data. [github.com/cnikit/cnikit/overlay/agent] publishes
 // them for you; with another source, [MakeKey] returns the key in advance. [Rotate] replaces it. Read the [design] to
-// learn which packets stay unencrypted and who can replace a key.
+// learn which packets stay unencrypted.
 //
 // # State on the node
 //
@@ -26,7 +26,7 @@
 //     [Config].PodRanges has one, too.
 //   - guard: the nftables table "inet cnikit_wireguard_NETWORK" drops packets for these prefixes that leave by another
 //     link than the device. It also keeps packets for the node's own pods away from its gateways. It is written before
-//     the device's first peer.
+//     the device's first peer, because after a reboot the other nodes still send packets for the node's former pods.
 //
 // Routes and guard are independent: packets stay off the underlay if another program removes either one. All state
 // stays when the program ends. [Backend.Cleanup] removes it.
@@ -46,6 +46,14 @@
 // a public address and a port. A peer without a session that has not answered for a minute has the problem
 // no-handshake, and the backend keeps dialing it.
 //
+// Each node publishes its publicKey, and a listenPort if that isn't 51820. If two nodes publish the same key, the
+// younger one has the problem duplicate-key. An older node can thus cut off a younger one, but can't read its packets.
+// The backend starts a handshake with every new peer, so a missing handshake is a fault even when pods are silent.
+//
+// Nodes that share a public address each need their own [Config].Port, forwarded to the same number. A node without a
+// public address dials out, and its firewall only has to accept replies and the nodes of its own site. A rebooted peer
+// can't dial such a node, so the path returns 15 seconds after that node next sends, or within three minutes.
+//
 // WireGuard replies to the source of a peer's last packet, which the backend doesn't treat as drift:
 //
 //   - It never writes the endpoint of a node without a public address.
@@ -60,7 +68,8 @@
 // # Kernels without WireGuard
 //
 // Obstacles and the target "wireguard device" return an error that matches [errors.ErrUnsupported], and blackholes and
-// guard still hold. [Config].Userspace runs wireguard-go instead.
+// guard still hold. [Config].Userspace runs wireguard-go instead, which is slower. Its versions with offloads lose
+// each IPv6 UDP datagram whose checksum comes out as 0, one in 65,536, because they don't send it as 0xffff.
 //
 // # Ownership
 //
@@ -68,5 +77,5 @@
 // one of its two metrics, and its table. Two backends in one namespace need different devices, ports, key files,
 // networks and route protocols. A backend of package overlay/vxlan can run beside it, see [Config].ReceiveOnly.
 //
-// [design]: https://github.com/cnikit/cnikit/blob/main/docs/design/wireguard.md
+// [design]: https://github.com/cnikit/cnikit/blob/main/docs/design/overlay.md#wireguard
 package wireguard
