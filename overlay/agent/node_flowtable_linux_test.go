@@ -216,7 +216,7 @@ func TestFlowtableAndAllOtherTablesLoadFromASavedRuleset(t *testing.T) {
 	h.do(t, "nft -f "+h.path("saved"))
 	require.Equal(t, before, h.do(t, "nft list tables"))
 
-	page := readText(t, "../../docs/run/use-the-flowtable.md")
+	page := readText(t, "../../docs/run/configure.md")
 	documented := regexp.MustCompile("(?m)^nft list ruleset .*$").FindString(page)
 	rules, err := h.ns.Command(t.Context(), cnitest.Tool(t, "sh"), "-c", documented).Output()
 	require.NoError(t, err)

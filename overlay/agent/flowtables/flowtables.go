@@ -1,10 +1,14 @@
 // Package flowtables is the feature of package agent that offloads busy pod-to-pod connections to an nftables
 // flowtable. It works with any backend.
 //
-// A kernel without flowtables is not a fault: the agent logs the reason once, and shows it in its status.
-// [Use the flowtable] lists its hazards.
+// A kernel without flowtables is not a fault: the agent logs the reason once, and shows it in its status. The status
+// also shows a pause, which lasts while the tunnel changes, while a flannel migration is at beside or bypass, or while
+// another program has a flowtable or has changed the host-wide timeouts. The agent sets these timeouts, the sysctls
+// net.netfilter.nf_flowtable_tcp_timeout and nf_flowtable_udp_timeout, to 0, and restores them with -flowtable=false.
 //
-// [Use the flowtable]: https://github.com/cnikit/cnikit/blob/main/docs/run/use-the-flowtable.md
+// The [guide] lists its hazards.
+//
+// [guide]: https://github.com/cnikit/cnikit/blob/main/docs/run/configure.md#flowtable
 package flowtables
 
 import (
