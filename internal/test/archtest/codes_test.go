@@ -19,7 +19,7 @@ import (
 	"github.com/cnikit/cnikit/internal/test/testenv"
 )
 
-var _ = flag.Bool("update", false, "rewrite the generated part of the troubleshooting page")
+var _ = flag.Bool("update", false, "rewrite the generated part of the page of finding codes")
 
 func stringLiteral(e ast.Expr) string {
 	if literal, ok := e.(*ast.BasicLit); ok && literal.Kind == token.STRING {
@@ -38,7 +38,7 @@ func codeTable(t *testing.T) (map[string]string, string) {
 		}
 		for _, decl := range f.ast.Decls {
 			block := decl.(*ast.GenDecl)
-			fmt.Fprintf(&page, "\n### %s\n| code | meaning |\n|---|---|\n", block.Doc.Text())
+			fmt.Fprintf(&page, "\n## %s\n| code | meaning |\n|---|---|\n", block.Doc.Text())
 			for _, spec := range block.Specs {
 				row := spec.(*ast.ValueSpec)
 				code := stringLiteral(row.Values[0])
@@ -56,7 +56,7 @@ func codeTable(t *testing.T) (map[string]string, string) {
 // A released code must stay, so the page also guards against a rename.
 func TestFindingCodesAreDocumented(t *testing.T) {
 	const marker = "<!-- The rest is generated from internal/codes. -->\n"
-	path := filepath.Join(root(t), "docs/run/troubleshooting.md")
+	path := filepath.Join(root(t), "docs/reference/finding-codes.md")
 	page, err := os.ReadFile(path)
 	require.NoError(t, err)
 
