@@ -1,6 +1,29 @@
 // Command kubectl-cnikit is a kubectl plugin that says whether a cluster's pod network works. It serves any network
 // built on overlay/agent, and has no diagnosis of its own: it runs the agents' commands through pods/exec, and adds
 // what Kubernetes knows. See docs/reference/kubectl-cnikit.md.
+//
+// # Large clusters
+//
+// The commands status, test and dump ask all selected agents, 32 at a time, so every 32 agents that hang add one
+// --timeout to the run. Only 10 checks run at a time, and only the first 20 nodes of a sample get a Service. Apart from
+// DNS pods, test looks for stranded pods only on the sampled nodes, and status only if the sample covers all selected
+// nodes. With only two nodes, test cannot tell which one is at fault for a broken path, so it names both.
+//
+// # Verdicts of test
+//
+// DNS has a fault if kube-system has pods with the label k8s-app=kube-dns but none is ready, or if a ready one is
+// stranded, which means that its IP is outside its node's Pod CIDRs. Without such pods, the dns probe is skipped.
+//
+// A policy gets half of --timeout to take effect. Its probe is skipped if no agent enforces policies, or if audit mode
+// or an Accept of the Admin tier overrides the test's policy. The exit code is 1 if only some agents enforce policies,
+// or if a ClusterNetworkPolicy denies probes other than api and node.
+//
+// # Test pods
+//
+// The pods run the agent's echo, and opt out of Istio and Linkerd. They request 10m CPU and 32Mi of memory, or nothing
+// on a node that has no room for that. After a signal, test deletes their namespace, unless it gets a second one. If it
+// is killed, the pods exit within 30 minutes. On a node that lacks the CNI plugins the runtime cannot delete them, so
+// the namespace stays Terminating until that node is fixed.
 package main
 
 import (
