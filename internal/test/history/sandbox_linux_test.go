@@ -160,15 +160,15 @@ func (s *sandbox) identities(family int) past[identity] {
 }
 
 // identitiesAt returns all that a node may take the sandbox for. A node knows its own pods, but may still attribute a
-// remote IP to its previous owner: see docs/run/cluster-network-policy.md, "Limits", and docs/design/policy.md, "The
-// addresses of a pod".
+// remote IP to its previous owner: see docs/run/network-policy.md, "Limits", and docs/design/policy.md, "The addresses
+// of a pod".
 func (s *sandbox) identitiesAt(n *node, family int) []identity {
 	all := s.identities(family)
 	if s.node() == n {
 		return all
 	}
 
-	// Until a node knows new Pod CIDRs, it takes their IPs for no pod's: docs/run/cluster-network-policy.md, "Limits".
+	// Until a node knows new Pod CIDRs, it takes their IPs for no pod's: docs/run/network-policy.md, "Limits".
 	if s.pod != nil && s.node().newcomer {
 		all = append(all, identity{ip: s.ips[family]})
 	}
