@@ -29,8 +29,27 @@
 // printed and queried. [Explain] returns the verdict for one connection, with the rule that decides it.
 //
 // The package identifies pods by IP, and relies on [github.com/cnikit/cnikit/overlay/policy/guard] to stop spoofing.
+// Pods that can send to a tunnel's port can still forge packets, so use [github.com/cnikit/cnikit/overlay/filter] too.
 // The guides to [NetworkPolicy] and [ClusterNetworkPolicy] show how to use policies, and the [design] covers semantics
-// and limits.
+// and the main limits.
+//
+// # Limits
+//
+// Broadcast, multicast and link-local addresses identify no pod, so a table of the bridge family filters them by port.
+// Pods that are not isolated still get such packets, with three exceptions. Without the module nft_meta_bridge, they
+// are dropped for all pods. So is multicast that the node routes to the bridge. And if an isolated address is not
+// behind a veth or netkit pair, they are dropped for all other types of ports, such as taps.
+//
+// A packet that is in the hook at the instant its pod's rules change may be dropped. A new Node causes such a change,
+// because it renames the sets of ranges and the chains that use them. Its routes can precede its ranges by one update.
+//
+// A long Admin tier with many Accept rules and a named egress port, or one that is too large to precompute, needs a
+// copy of each base chain, such as ingress_again. The packets of all local pods are then evaluated twice, and audit
+// mode counts them twice. The transaction that removes these copies may let a denied packet pass, if it also changes
+// that peer's labels.
+//
+// On older kernels, adding or removing a local pod takes time proportional to the local pods times the rules of their
+// cluster policies. In a user namespace, net.core.wmem_max limits the size of a transaction.
 //
 // # Files
 //
@@ -43,6 +62,6 @@
 //   - denials*.go counts and logs denied packets, and has audit mode.
 //
 // [NetworkPolicy]: https://github.com/cnikit/cnikit/blob/main/docs/run/network-policy.md
-// [ClusterNetworkPolicy]: https://github.com/cnikit/cnikit/blob/main/docs/run/cluster-network-policy.md
+// [ClusterNetworkPolicy]: https://github.com/cnikit/cnikit/blob/main/docs/run/network-policy.md#set-cluster-wide-rules
 // [design]: https://github.com/cnikit/cnikit/blob/main/docs/design/policy.md
 package policy

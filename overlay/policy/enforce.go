@@ -43,7 +43,8 @@ type Config struct {
 	Audit *Audit
 
 	// LogGroup is an nflog group that no other program uses. If it is not 0, [Enforcer.Watch] writes denied packets to
-	// Log, at a limited rate.
+	// Log. The kernel limits that to one line per 10 seconds for the same addresses, protocol and port, one per second
+	// for each client (burst 10), and 20 per second for each IP family (burst 200). The counters stay exact.
 	LogGroup uint16
 
 	Log *slog.Logger // nil discards

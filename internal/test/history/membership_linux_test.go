@@ -165,13 +165,13 @@ func (s *sandbox) judgeIPs(ips []netip.Addr) {
 	n := s.node()
 	s.stranded = slices.ContainsFunc(ips, func(ip netip.Addr) bool { return !n.hasInPodCIDRs(ip) })
 
-	// Without the API server, the agent knows only its former Pod CIDRs: docs/design/outages.md, "Starting during an
+	// Without the API server, the agent knows only its former Pod CIDRs: docs/design/overlay.md, "Starting during an
 	// outage".
 	usesCache := s.machine.lostAPI.Load() && time.Since(s.machine.booted) > cacheDelay
 
 	switch {
 	case !s.stranded:
-	case n.newcomer && !n.member: // the last known values stay: docs/design/overlay.md, "When the source loses a value"
+	case n.newcomer && !n.member: // the last known values stay: see the top of docs/design/overlay.md
 		s.h.counts["stranded pods excused by a deleted Node"]++
 	case n.newcomer && usesCache:
 		s.h.counts["stranded pods excused by an outage"]++

@@ -228,7 +228,7 @@ func (h *history) judgeOutsideTunnel(source net.HardwareAddr, datagram []byte) {
 			continue
 		}
 
-		// The guard and the routes back each other up, but not if both are gone: docs/design/wireguard.md, "Limits".
+		// The guard and the routes back each other up, but not if both are gone: docs/design/overlay.md, "Limits".
 		if n.noRules.covers(sent) && n.noRoutes.covers(sent) {
 			h.counts["unencrypted frames excused by two flushes"]++
 			return

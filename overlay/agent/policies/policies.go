@@ -7,15 +7,26 @@
 // unprotected until the kubelet reports their IPs. Failures are reported as warnings, because the rules in the kernel
 // keep working.
 //
-// The feature adds the [explain command], and lists the isolated pods in the status command.
+// A waiting ADD fails after 5 seconds if the agent is down, 6 seconds if the API server is, and 20 seconds if the pod's
+// rules do not reach the kernel. DEL never needs the agent, and STATUS, CHECK and GC need it only with -serve=notices.
+// A pod that starts without the agent is recorded, so a later policy isolates it even before the kubelet reports it.
+// If the agent cannot create its socket, pods of namespaces with policies wait; the others start if the gate file is
+// writable or no policy exists.
+//
+// An agent that starts without the API server stops auditing removed namespaces at once, except for broadcast,
+// multicast and link-local packets. Other changes of audit mode wait for its first lists.
+//
+// The feature adds the [explain command], and lists the isolated pods in the status command. With -f, explain reads at
+// most 64 MiB, and a YAML List needs 30 times its size in memory. It checks each pair of a StatefulSet's replicas,
+// which is slow if hundreds of them have hundreds of policies, or rules of their own.
 //
 // The agent needs permission to list and watch pods, namespaces, networkpolicies, clusternetworkpolicies and
 // customresourcedefinitions. It uses the informers of [kube.API] where the program has them. See the guides to
 // [NetworkPolicy] and [ClusterNetworkPolicy].
 //
-// [explain command]: https://github.com/cnikit/cnikit/blob/main/docs/run/explain-denials.md
+// [explain command]: https://github.com/cnikit/cnikit/blob/main/docs/run/network-policy.md#explain-a-denial
 // [NetworkPolicy]: https://github.com/cnikit/cnikit/blob/main/docs/run/network-policy.md
-// [ClusterNetworkPolicy]: https://github.com/cnikit/cnikit/blob/main/docs/run/cluster-network-policy.md
+// [ClusterNetworkPolicy]: https://github.com/cnikit/cnikit/blob/main/docs/run/network-policy.md#set-cluster-wide-rules
 package policies
 
 import (
