@@ -52,7 +52,8 @@
 //  1. [Attachment.Load] loads the plan with the maps of the active generation, by your own loader if you have one.
 //  2. [Generation.Fill] fills a slot. Apply omits this step.
 //  3. [Generation.Activate] switches all hook points, or none if one fails. [Attachment.Rollback] switches them back.
-//  4. [Retire] waits until packets have left the old generation, and removes it.
+//  4. [Retire] waits until packets have left the old generation, and removes it. The wait is needed because the
+//     kernel empties slots and PROG_ARRAYs even while packets are running.
 //
 // Programs can outlive the attachment's pins. Apply finds them at its points and loads the plan with their maps. Load
 // doesn't know the points, so Activate and Add copy the data into the new maps instead, by the same rules. An entry or
@@ -117,7 +118,7 @@
 // # Limits
 //
 // The kernel switches one hook point at a time: during Activate, a packet may meet the old generation at one point and
-// the new one at the next.
+// the new one at the next. When a program changes its position or moves from clsact to TCX, a packet may meet both.
 //
 // While an entrypoint and its exit handler are added or removed, the handler runs alone for some milliseconds and may
 // drop packets. Replacing both in place loses none.
@@ -130,9 +131,11 @@
 // stays after the last filter, because another tool may add one at any time. An open Attachment doesn't restore lost
 // pins.
 //
+// In a container with a private cgroup namespace, mount the node's cgroup2 at another path to hook the whole node.
+//
 // The package needs CAP_BPF and CAP_NET_ADMIN. Other network namespaces, names of foreign programs, Takeover, slots and
 // [OpenTemporary] also need CAP_SYS_ADMIN. So do recovering from lost pins, checking the layout of a map that the
 // active generation doesn't have, and copying foreign programs or maps into a new PROG_ARRAY or map of maps.
 //
-// [guide]: https://github.com/cnikit/cnikit/blob/main/docs/sdk/attach-a-program.md
+// [guide]: https://github.com/cnikit/cnikit/blob/main/docs/sdk/add-an-ebpf-hook.md#attach-the-plan
 package attach

@@ -16,7 +16,7 @@ import (
 	"github.com/cnikit/cnikit/datapath/attach"
 )
 
-// These tests follow "Replace your own loader" in docs/sdk/attach-a-program.md.
+// These tests follow "Replace your own loader" in docs/sdk/add-an-ebpf-hook.md.
 
 // firewall returns a program with the kind's name that guards only while its map "rules" holds a number other than 0.
 func firewall(k kind) *ebpf.CollectionSpec {
