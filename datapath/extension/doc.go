@@ -22,10 +22,31 @@
 // HostMaps. If your object has such maps, assign to a struct without them. [Server].Spec without Object works only with
 // slots. To use your own loader, set Instrument instead of Object, and keep your maps yourself.
 //
+// To fill slots, the process needs CAP_BPF, CAP_NET_ADMIN and CAP_PERFMON. Under Cilium, or if its code uses kfuncs,
+// __ksym or __kconfig, it also needs CAP_SYS_ADMIN. Only linked hooks work in the programs of a PROG_ARRAY.
+//
 // During an upgrade, pods switch to a copied map one after another. Changes that the old hooks make meanwhile are
 // copied once the last pod has switched, except for entries that have also changed in the new map. Under Cilium, and
 // for a migration, the map is copied only once. A replaced process keeps its maps open until its context ends, because
-// its hooks keep running if the new version is refused.
+// its hooks keep running if the new version is refused. Counters in a copied map may miss packets.
+//
+// # Under Cilium
+//
+// Besides what [Request].Plain describes, Cilium 1.20 differs from this package's host in these ways:
+//
+//   - An extension's name has only letters and digits, and its policy is Always or BestEffort.
+//   - Hooks without constraints run in random order, and a constraint on a missing hook fails as a cycle.
+//   - There is no cache, so every load fails while a required extension is down. With BestEffort, whatever Cilium loads
+//     meanwhile runs without the hooks until the next reload, and Serve logs each pod that loses them.
+//   - If the registration precedes the process by minutes, as with a slow image pull, Cilium is still backing off when
+//     it reloads its programs.
+//   - Its requests list programs that it cannot hook: tail calls, cil_lxc_policy, cil_lxc_policy_egress and
+//     cil_host_policy.
+//   - For a packet to a local pod, a post hook sees TC_ACT_REDIRECT, not TC_ACT_OK.
+//   - Its watchdog logs "unexpected endpoint BPF program removal" for hooked pods, because it doesn't recognize its own
+//     dispatcher.
+//
+// Cilium's protocol can't declare XDP frags, so a plain Cilium plugin can't hook an entrypoint that uses them.
 //
 // # Hosts
 //
@@ -42,6 +63,10 @@
 //
 // An extension that is down or fails keeps its earlier hooks. If it does not have any, its [Policy] applies.
 // Either process may be killed at any time.
+//
+// If hooks form a cycle or exceed a limit only together, one extension has to fail. The host prefers to refuse an
+// optional extension rather than a required one, and then a new one rather than a running one. Among equals, it refuses
+// the last by name.
 //
 // For the policy Always, a cached answer must have seen all programs of the collection, and while Attach fails, changes
 // to other extensions wait. Cached programs for slots must cover all entrypoints that the Loader keeps. After a restart
@@ -70,6 +95,14 @@
 // A new interface is recognized by name, never by index alone. The points of a recovered attachment aren't watched
 // before Attach.
 //
+// # Guards
+//
+// [Options] has the deadlines of calls, and [Limits] the sizes of an answer and its object. An answer also has at most
+// 65,536 fields, and a linked object may neither pin maps by name nor refer to file descriptors. Hooks get only those
+// maps of the host that their registration names. Each side of the socket accepts only root, its own user and one
+// configured user. The host checks the type, owner, loading user and target of each pinned program, and it retries a
+// failed extension at intervals that double up to a minute.
+//
 // # Limits
 //
 // The checks of a host protect it from faulty extensions. They are not a sandbox: a hook can read, change and drop
@@ -77,7 +110,8 @@
 //
 // The kernel reports a program's target only until its first attachment. After that, and for the further slots of a
 // program that fills several, only the kernel's check of type and signature applies. A registration can't require a
-// name or a tag.
+// name or a tag: these are compared only with the receipt that the same extension sends, and plain Cilium plugins send
+// none. A linked object's BTF is limited only by its size, and a crafted one can need much more memory to parse.
 //
 // Limits apply to each answer, so different Constants for each pod make the host keep a copy of a linked object for
 // each. The maps of a linked object count as the host's memory, and with slots as the extension's. The host verifies a

@@ -20,7 +20,8 @@ type Report struct {
 	// Places has all attachments of the host, by name. State for a pod that is not in the list can be deleted.
 	Places []Place
 
-	// Gone has the attachments that were detached since the last report. It lacks those from before a restart of the host.
+	// Gone has the attachments that were detached since the last report. It holds at most 1,024, and lacks those from
+	// before a restart of the host.
 	Gone []Place
 
 	// Partial is set for a host that does not send reports, such as Cilium. Places then has the result of the last call
