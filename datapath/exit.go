@@ -22,7 +22,7 @@ import (
 type ExitHandler struct {
 	Entrypoint string
 	Program    string // key of the handler in the built collection
-	Map        string // key of the map with the stored verdicts; see docs/reference/datapath-formats.md
+	Map        string // key of the map with the stored verdicts; see docs/reference/stored-formats.md
 }
 
 // ExitHandlers returns the exit handlers, sorted by entrypoint. Their names depend only on the entrypoint.

@@ -313,7 +313,7 @@ func TestExitHandlerAfterAbandonedRecords(t *testing.T) {
 // The program in the document reads and changes the stored verdict.
 func TestDocumentedProgramBeforeAnExitHandler(t *testing.T) {
 	testenv.BPF(t)
-	source := shownIn(t, "../docs/reference/datapath-formats.md", "\n## Stored verdicts\n", "\n## Pins", "c")
+	source := shownIn(t, "../docs/reference/stored-formats.md", "\n## Stored verdicts\n", "\n## Pins", "c")
 	spec, err := ebpf.LoadCollectionSpec(compileLikeDocument(t, source))
 	require.NoError(t, err)
 	onLists(t, func(t *testing.T, l *egressList) {

@@ -16,7 +16,7 @@ import (
 	"github.com/cnikit/cnikit/datapath/internal/naming"
 )
 
-// The names in the directory of an attachment. docs/reference/datapath-formats.md describes the format.
+// The names in the directory of an attachment. docs/reference/stored-formats.md describes the format.
 const (
 	linksDir   = "links"
 	spareLink  = "spare"

@@ -21,7 +21,7 @@ import (
 	"github.com/cnikit/cnikit/datapath/internal/bpf"
 )
 
-// The names below Options.Root. docs/reference/datapath-formats.md describes the format.
+// The names below Options.Root. docs/reference/stored-formats.md describes the format.
 const (
 	lockDir        = "lock"
 	attachmentsDir = "attachments"
