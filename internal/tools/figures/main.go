@@ -30,7 +30,7 @@ const (
 func main() {
 	quick := flag.Bool("quick", false, "run each benchmark once, to try the program; the figures are useless")
 	replay := flag.Bool("replay", false, "write the page from "+outputFile+", without a run")
-	only := flag.String("only", "", "measure only these `tables`, such as bridge,ipam; the page's comments name them")
+	only := flag.String("only", "", "measure only these `tables`, such as plugins,agent; the page's comments name them")
 	flag.Parse()
 
 	if err := run(*quick, *replay, *only); err != nil {

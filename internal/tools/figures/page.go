@@ -58,7 +58,7 @@ type table struct {
 	rows       func(*results) []row // the first one is the header
 }
 
-// row holds strings and float64 values. A row with a single cell becomes a list item.
+// row holds strings and float64 values.
 type row []any
 
 // rewrite returns the page with new tables.
@@ -79,11 +79,6 @@ func rewrite(page string, tables []table, r *results) (string, error) {
 func (t table) markdown(r *results) string {
 	var text strings.Builder
 	for i, cells := range t.rows(r) {
-		if len(cells) == 1 {
-			fmt.Fprintf(&text, "- %s\n", cells[0])
-			continue
-		}
-
 		for _, cell := range cells {
 			if value, ok := cell.(float64); ok {
 				cell = figure(value)

@@ -42,22 +42,22 @@ func TestRewrite(t *testing.T) {
 }
 
 func TestChoose(t *testing.T) {
-	chosen, err := chooseTables(tables(), "ipam,one node")
+	chosen, err := chooseTables(tables(), "plugins,pod start")
 	require.NoError(t, err)
 	require.Len(t, chosen, 2)
-	assert.Equal(t, "one node", chosen[1].name)
+	assert.Equal(t, "pod start", chosen[1].name)
 	chosen, err = chooseTables(tables(), "")
 	require.NoError(t, err)
 	assert.Len(t, chosen, len(tables()))
-	for _, list := range []string{"brigde", "bridge,", "summary"} {
+	for _, list := range []string{"plugnis", "plugins,", "machine"} {
 		_, err = chooseTables(tables(), list)
 		require.ErrorContains(t, err, "no measured table", list)
 	}
 }
 
 func TestMachineNamesRepeatedTables(t *testing.T) {
-	rows := machine(parse("date: 2026-01-01\nrepeated ipam: 2026-01-02\nrepeated ipam: 2026-01-03\n"))
-	assert.Equal(t, "2026-01-01; ipam: 2026-01-03", rows[1][0])
+	rows := machine(parse("date: 2026-01-01\nrepeated agent: 2026-01-02\nrepeated agent: 2026-01-03\n"))
+	assert.Equal(t, "2026-01-01; agent: 2026-01-03", rows[1][0])
 }
 
 func TestFigure(t *testing.T) {
