@@ -10,7 +10,7 @@ import (
 	"github.com/cnikit/cnikit/cni/netif"
 )
 
-// docs/sdk/write-a-plugin.md shows most functions of this file.
+// docs/sdk/write-a-plugin.md links to this file for lengthenQueue.
 
 func TestSourceRoutingConforms(t *testing.T) {
 	cnitest.Run(t, cnitest.Target{

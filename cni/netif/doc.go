@@ -26,8 +26,10 @@
 // [Verify] compares an interface with its wanted state, for the CHECK command; [Interface.Routes] and [Route.Equal]
 // compare routes in every detail.
 //
-// For everything else, [Namespace.Netlink] provides a [github.com/vishvananda/netlink.Handle], [Namespace.WithFd] the
-// descriptor of the namespace, and [Namespace.Do] runs any code inside.
+// The package has no traffic control, neighbor entries, firewall rules, multipath routes, routes without an interface,
+// rules that match ports, or bond, VRF and tap links. For those, [Namespace.Netlink] provides a
+// [github.com/vishvananda/netlink.Handle], [Namespace.WithFd] the descriptor of the namespace, and [Namespace.Do] runs
+// any code inside. If you create a link that way, give it the alias of an [Owner], so that ifconfig can delete it.
 //
 // The package does not depend on the CNI protocol, on configurations or results, and does not choose addresses or
 // gateways. It works on Linux only; elsewhere everything but the pure functions returns an error that matches

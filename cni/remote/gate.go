@@ -115,6 +115,9 @@ type Passage struct {
 // that ADD. So the agent must read the records when an interface changes, and after it has closed a namespace. CHECK
 // and STATUS succeed, and a DEL is not queued. A power cut, which ends all pods, may lose the newest records.
 //
+// The agent can thus miss calls of Added and Removed, and must ignore records whose link is gone. A repeated ADD also
+// overwrites the record without a call of Removed.
+//
 // alone must do what the agent would have done, such as taking a reused address out of the rules for its last owner.
 // If it is nil, all pods wait for the agent while the gate closes any namespace. For NetworkPolicies, use the finished
 // plugin [github.com/cnikit/cnikit/overlay/policy/guard.Notices].

@@ -10,6 +10,9 @@
 // Requests for one attachment run one after the other, and a GC runs alone in its network. These rules also hold when a
 // plugin is killed: the context of its request ends, and the next request waits until the handler has returned.
 //
+// [Notices].Added returns before the conflist's next plugin runs. Removed runs before the addresses are released,
+// except with dhcp, which needs the link to release its lease.
+//
 // # Queued DELs
 //
 // Plugins queue DELs while the agent is down, as synced files in SOCKET.queue. A full queue is code 11, and a full disk
@@ -38,5 +41,5 @@
 // static, bridge needs the link up for DHCP, so [Notices].Added is called twice: first without addresses, then with
 // them.
 //
-// [guide]: https://github.com/cnikit/cnikit/blob/main/docs/sdk/talk-to-an-agent.md
+// [guide]: https://github.com/cnikit/cnikit/blob/main/docs/sdk/write-a-plugin.md#talk-to-a-node-agent
 package server

@@ -25,12 +25,12 @@ import (
 
 const nodeKubeconfig = "/opt/cni/bin/.mine.kubeconfig"
 
-// meshAuthor follows docs/sdk/read-the-pod.md.
+// meshAuthor follows docs/sdk/write-a-plugin.md#read-the-pod.
 type meshAuthor struct{ *pluginAuthor }
 
 // guideStep returns the first commands in a section of that guide.
 func guideStep(t *testing.T, section string) string {
-	return find(t, "(?s)## "+section+"\n.*?```sh\n(.*?)```", fileText(t, root, "docs/sdk/read-the-pod.md"))
+	return find(t, "(?s)## "+section+"\n.*?```sh\n(.*?)```", fileText(t, root, "docs/sdk/write-a-plugin.md"))
 }
 
 // startWithMesh starts a cluster that has the mesh's image.
@@ -142,7 +142,7 @@ func (a meshAuthor) testFirstReleaseWithoutRule(t *testing.T) {
 
 func (a meshAuthor) testSelection(t *testing.T) {
 	a.shell(t, "kubectl label namespace default pod-security.kubernetes.io/enforce=restricted")
-	t.Log(a.shell(t, guideStep(t, "Deploy")))
+	t.Log(a.shell(t, guideStep(t, "Deploy and uninstall")))
 	require.Contains(t, lastAdd(t, a.nodes[0], "mine-test-").Args, "K8S_POD_NAMESPACE=default")
 	a.shell(t, "kubectl label namespace default pod-security.kubernetes.io/enforce-")
 	a.requireSelection(t, a.nodes...)
@@ -277,7 +277,7 @@ func (a meshAuthor) testWithoutInstaller(t *testing.T) {
 }
 
 func (a meshAuthor) testAnnotations(t *testing.T) {
-	capability := find(t, "```json\n(.*)\n", fileText(t, root, "docs/sdk/read-the-pod.md"))
+	capability := find(t, "```json\n(.*)\n", fileText(t, root, "docs/sdk/write-a-plugin.md"))
 	a.edit(t, "mine.yaml", `"port"`, capability+`, "port"`)
 	a.shell(t, "make deploy")
 
