@@ -6,6 +6,13 @@
 // which containerd 2.1 and CRI-O 1.33 append to the network's plugins. It needs Linux and write access to the runtime's
 // two directories, but no RBAC permission or socket. See [Ship a plugin] for the limits.
 //
+// The generated DaemonSet's only capability is DAC_OVERRIDE, because another user may own those directories, as on
+// Kubespray's nodes. The installer repairs its files, waits for a missing network, and follows a renamed one.
+//
+// The alternative to a drop-in is a plugin for the runtime's Node Resource Interface (NRI). It can reach running pods,
+// but by default the runtime starts pods without one that is down or takes over two seconds. A drop-in runs for every
+// pod, and gets the network's result.
+//
 // [Ship a plugin]: https://github.com/cnikit/cnikit/blob/main/docs/sdk/ship-a-plugin.md
 package dropin
 
