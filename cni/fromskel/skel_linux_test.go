@@ -30,14 +30,14 @@ import (
 var _ = flag.Bool("update", false, "rewrite the golden files")
 
 const (
-	document      = "../../docs/reference/skel-differences.md"
+	document      = "../../docs/sdk/migrate-from-skel.md"
 	documentBegin = "<!-- differences: begin (written by go test ./cni/fromskel -update) -->\n"
 	documentEnd   = "<!-- differences: end -->"
 
 	record = "testdata/differences.txt" // each difference that a call showed
 )
 
-// Every difference from the plugins of skel belongs to a class that docs/reference/skel-differences.md lists
+// Every difference from the plugins of skel belongs to a class that docs/sdk/migrate-from-skel.md lists
 // with its reason, every class has a difference, and the outcomes match the record. Except in
 // "make soak" the test only makes calls with at most two unusual values.
 func TestAgainstSkel(t *testing.T) {
