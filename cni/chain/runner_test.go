@@ -436,17 +436,10 @@ func TestCacheSurvivesKill(t *testing.T) {
 	}
 }
 
-// TestManualHasEveryRule checks the reference page, and the list of each rule's tests.
+// TestManualHasEveryRule compares the table that the manual links to with the rules of the specification and the tests
+// of this package.
 func TestManualHasEveryRule(t *testing.T) {
-	for _, file := range []string{"../../docs/reference/runtime-rules.md", "testdata/rules.md"} {
-		t.Run(filepath.Base(file), func(t *testing.T) { checkRuleTable(t, file) })
-	}
-}
-
-// checkRuleTable compares the table in a document with the rules of the specification and the tests of this package.
-func checkRuleTable(t *testing.T, document string) {
-	t.Helper()
-	table, _ := testenv.Section(t, document, "<!-- rules: begin -->", "<!-- rules: end -->")
+	table, _ := testenv.Section(t, "testdata/rules.md", "<!-- rules: begin -->", "<!-- rules: end -->")
 	listed := map[string]bool{}
 	for _, row := range regexp.MustCompile(`(?m)^\| (\d[^|]*)`).FindAllStringSubmatch(table, -1) {
 		for span := range strings.SplitSeq(row[1], ",") {
