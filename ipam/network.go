@@ -10,7 +10,8 @@ import (
 type networkKey struct{}
 
 // WithNetwork returns a context for the calls of one CNI network, because a runtime's GC lists only that network's
-// attachments. Package ipam/plugin uses it for every call.
+// attachments. Package ipam/plugin uses it for every call. An [Owner] cannot carry the network, because existing stores
+// drop, refuse or compare its fields, and Retain may get no owner at all.
 //
 // A [Pool] over [Memory] or package hostlocal records the network with each lease, and leaves the leases of other
 // networks alone. A lease without a network belongs to any, but Retain keeps it while the store also serves another

@@ -77,7 +77,7 @@ helm rollback cnikit -n kube-system
 
 Verify downloads with \`sha256sum -c --ignore-missing SHA256SUMS\`.
 
-- \`uninstall.yaml\` [removes the network without Helm]($tree/docs/run/uninstall.md#without-helm).
+- \`uninstall.yaml\` [removes the network without Helm]($tree/docs/run/upgrade.md#uninstall-without-helm).
 - \`from-flannel.yaml\` has the Helm values for a [migration from flannel]($tree/docs/run/migrate-from-flannel.md).
 - \`cnikit-deploy-$tag.tar.gz\` unpacks into the manual's \`\$DEPLOY\`: the kustomize base, alerts and host settings.
 - \`cnikit-agent-*\` is the agent, for use outside its image.

@@ -1,7 +1,7 @@
 # Runs the extension on each node, and registers it with Cilium 1.20, which needs the Helm value
 # datapathPlugins.enabled. Use "make deploy CNI=cilium", which applies the registration after the rollout: Cilium backs
 # off from an extension that is not running yet, and may then load its programs without the hooks.
-# See https://github.com/cnikit/cnikit/blob/main/docs/sdk/run-on-cilium.md
+# See https://github.com/cnikit/cnikit/blob/main/docs/sdk/write-an-extension.md#deploy-it-on-cilium
 apiVersion: cilium.io/v2alpha1
 kind: CiliumDatapathPlugin
 metadata:

@@ -14,7 +14,7 @@ const RepoURL = "https://github.com/cnikit/cnikit/blob/main/"
 // Uninstalled ends the error of an ADD that finds no agent. A conflist that outlives its agents keeps the runtime from
 // using the next network.
 const Uninstalled = "if it was uninstalled, reinstall it or remove its network (with cnikit's chart: uninstall=true, " +
-	"see " + RepoURL + "docs/run/uninstall.md)"
+	"see " + RepoURL + "docs/run/upgrade.md#uninstall)"
 
 // A Hint is advice with a fixed text.
 type Hint string

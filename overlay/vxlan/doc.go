@@ -46,7 +46,8 @@
 //
 // Each IPv4 route has a metric of its own, see [Metric]. The families are independent
 // of each other: a node without IPv6 Pod CIDRs does not have IPv6 state. Both families
-// run over an IPv4 or an IPv6 underlay; all nodes use the same one.
+// run over an IPv4 or an IPv6 underlay; all nodes use the same one. IPv4 routes don't share
+// the IPv6 next hop to save a neighbor entry, because a host without IPv6 would lose IPv4 too.
 //
 // A peer on a direct path must be on the same link. Direct IPv6 routes need an IPv6 address on both nodes, and the
 // underlay's link-local address. If the node's address is on a loopback or dummy interface, all traffic is tunneled.

@@ -1,5 +1,5 @@
 # Removes the network of cnikit from every Linux node. Drain the nodes first: see
-# https://github.com/cnikit/cnikit/blob/main/docs/run/uninstall.md
+# https://github.com/cnikit/cnikit/blob/main/docs/run/upgrade.md#uninstall
 # Each pod of this DaemonSet becomes ready when its node is clean.
 #
 #   kubectl delete --cascade=foreground -f cnikit.yaml

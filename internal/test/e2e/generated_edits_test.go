@@ -15,7 +15,8 @@ import (
 
 const goTest = "go test ./..."
 
-// newAuthor works in a new project with the name "mine". The kind "mesh" is a plugin after docs/sdk/read-the-pod.md.
+// newAuthor works in a new project with the name "mine". The kind "mesh" is a plugin after
+// docs/sdk/write-a-plugin.md#read-the-pod.
 func newAuthor(t *testing.T, kind string) *operator {
 	if kind == "mesh" {
 		author := newAuthor(t, "plugin")

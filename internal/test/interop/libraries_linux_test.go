@@ -151,7 +151,7 @@ func (s *stage) call(ctx context.Context, verb string) {
 }
 
 // TestLibraries plays each scene with the three libraries and compares the transcripts with the table in
-// testdata/libraries.md, which docs/reference/runtime-rules.md summarizes. A scene has a reason exactly if its
+// testdata/libraries.md, which docs/sdk/run-plugins.md summarizes. A scene has a reason exactly if its
 // transcripts differ. CNIKIT_LIBRARIES=write rewrites the table.
 func TestLibraries(t *testing.T) {
 	if !onNode(t) {

@@ -14,7 +14,7 @@ const (
 	deployDir = "examples/bridge-vxlan/deploy"
 	chartDir  = deployDir + "/chart"
 
-	uninstallPage = "https://github.com/cnikit/cnikit/blob/main/docs/run/uninstall.md#without-helm"
+	uninstallPage = "https://github.com/cnikit/cnikit/blob/main/docs/run/upgrade.md#uninstall-without-helm"
 )
 
 // addChart adds the chart of a release, and the manifests made from it.

@@ -18,7 +18,7 @@ import (
 
 // removeWithoutBPF does the work of extension.Remove in a process that may not call bpf(2): when extensions are turned
 // off, the agent loses CAP_SYS_ADMIN before it has removed their hooks. Our programs are attached either by links,
-// which end with their pins, or by TC filters. docs/reference/datapath-formats.md describes the directories.
+// which end with their pins, or by TC filters. docs/reference/stored-formats.md describes the directories.
 func removeWithoutBPF(ctx context.Context, root string) error {
 	if _, err := os.Stat(root); errors.Is(err, fs.ErrNotExist) {
 		return nil

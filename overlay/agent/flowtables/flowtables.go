@@ -160,7 +160,7 @@ func (f *follower) notes() reconcile.Findings {
 		Message: "before Linux 6.16, a host that saves the whole output of nft list ruleset boots without its firewall, " +
 			"because the flowtable names pod interfaces",
 		Fix: "exclude the flowtable's table from the saved ruleset; " +
-			"see " + advice.RepoURL + "docs/run/use-the-flowtable.md#hosts-that-save-their-rules",
+			"see " + advice.RepoURL + "docs/run/configure.md#hosts-that-save-their-rules",
 	})
 }
 

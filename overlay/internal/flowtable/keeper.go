@@ -69,7 +69,7 @@ func (s Status) Findings() reconcile.Findings {
 	case s.Omitted > 0:
 		message := fmt.Sprintf("the flowtable serves %d of %d pods", s.Pods, s.Pods+s.Omitted)
 		return note(codes.FlowtableOmitsPods, message,
-			"see "+advice.RepoURL+"docs/run/use-the-flowtable.md#which-connections")
+			"see "+advice.RepoURL+"docs/run/configure.md#which-connections")
 	}
 	return nil
 }

@@ -75,7 +75,7 @@ keepPlugin: true
 
 # Offloads busy pod-to-pod connections, so that host firewall rules see only some of their packets. Leave it off if your
 # hosts save the whole output of "nft list ruleset": they may boot without a firewall.
-# See https://github.com/cnikit/cnikit/blob/main/docs/run/use-the-flowtable.md
+# See https://github.com/cnikit/cnikit/blob/main/docs/run/configure.md#flowtable
 flowtable: false
 
 # Applies the annotations kubernetes.io/ingress-bandwidth and kubernetes.io/egress-bandwidth to new pods.
@@ -103,7 +103,7 @@ networkPolicy: true
 # With networkPolicy, also enforces ClusterNetworkPolicies if their CRD is installed. Agents can then read all CRDs.
 clusterNetworkPolicy: true
 # Logs denied packets with pod names, at a limited rate.
-# See https://github.com/cnikit/cnikit/blob/main/docs/run/explain-denials.md
+# See https://github.com/cnikit/cnikit/blob/main/docs/run/network-policy.md#count-and-log-denied-packets
 policyLog: false
 # Audit mode counts and logs the packets that policies would deny, and lets them pass. policyAudit stops enforcement in
 # the whole cluster, policyAuditNamespaces only in some namespaces, such as [shop, staging].
@@ -176,7 +176,7 @@ podAnnotations: {}
 
 # Replaces the agents with pods that remove the network. Each waits until no pods on its node use the network, and is
 # ready once the node is clean. "helm uninstall" alone leaves the network in place.
-# See https://github.com/cnikit/cnikit/blob/main/docs/run/uninstall.md
+# See https://github.com/cnikit/cnikit/blob/main/docs/run/upgrade.md#uninstall
 #
 # With true, "helm uninstall" ends with a Job that removes the annotations cnikit.io/tunnel, cnikit.io/underlay-address,
 # cnikit.io/public-address and data.cnikit.io/* (even if you wrote them), and the agents' Node and Pod conditions. Skip

@@ -70,7 +70,7 @@ const (
 	leftOutHeading = "\n## Limits\n\n"
 )
 
-const clusterHead = `[Cluster policies](../run/cluster-network-policy.md) are tested with the conformance suite of
+const clusterHead = `[Cluster policies](../run/network-policy.md#set-cluster-wide-rules) are tested with the conformance suite of
 sigs.k8s.io/network-policy-api, with all its features. The cases are unchanged, but a probe retries for a minute instead
 of ten seconds. On a kernel without SCTP, the cases that send it are not run, and the pods have no SCTP servers.
 

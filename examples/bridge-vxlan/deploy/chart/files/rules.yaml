@@ -11,7 +11,7 @@ groups:
         annotations:
           summary: The agent at {{ $labels.instance }} does not answer.
           description: Traffic continues, but the node misses changes to other nodes. Read the agent's log.
-          runbook_url: https://github.com/cnikit/cnikit/blob/main/docs/design/outages.md#when-the-agent-is-down
+          runbook_url: https://github.com/cnikit/cnikit/blob/main/docs/design/overlay.md#when-the-agent-is-down
       - alert: CnikitNodeNotReady
         expr: cnikit_agent_ready == 0
         for: 2m
@@ -35,7 +35,7 @@ groups:
         annotations:
           summary: The list of nodes is unavailable to {{ $value }} agents.
           description: They keep using the last known nodes. Check the API server and the agents' RBAC permissions.
-          runbook_url: https://github.com/cnikit/cnikit/blob/main/docs/design/outages.md#when-the-api-server-fails
+          runbook_url: https://github.com/cnikit/cnikit/blob/main/docs/design/overlay.md#when-the-api-server-fails
       - alert: CnikitPoliciesNotListed
         expr: count by (job) (cnikit_policy_listed == 0)
         for: 5m
@@ -43,7 +43,7 @@ groups:
         annotations:
           summary: Listing Pods, Namespaces or NetworkPolicies has not finished on {{ $value }} agents.
           description: Their rules are out of date, and may deny allowed pods on other nodes. Check the API server and the agents' RBAC permissions.
-          runbook_url: https://github.com/cnikit/cnikit/blob/main/docs/design/outages.md#when-the-api-server-fails
+          runbook_url: https://github.com/cnikit/cnikit/blob/main/docs/design/overlay.md#when-the-api-server-fails
       - alert: CnikitPoliciesOnlyAudited
         expr: count by (job, pod_namespace) (cnikit_policy_audit_mode)
         for: 30m
@@ -51,7 +51,7 @@ groups:
         annotations:
           summary: Policies are not enforced for the namespace {{ $labels.pod_namespace }} on {{ $value }} nodes.
           description: Audit mode lets denied packets pass. The namespace * means the whole cluster. Turn audit mode off once cnikit_policy_audited_packets_total no longer rises.
-          runbook_url: https://github.com/cnikit/cnikit/blob/main/docs/run/explain-denials.md#audit-mode
+          runbook_url: https://github.com/cnikit/cnikit/blob/main/docs/run/network-policy.md#audit-mode
       - alert: CnikitKeysFailing
         expr: cnikit_reconcile_keys{state="failing"} > 0
         for: 10m
@@ -59,7 +59,7 @@ groups:
         annotations:
           summary: The agent at {{ $labels.instance }} cannot reconcile {{ $labels.target }}.
           description: Run cnikit-agent status there to see the errors.
-          runbook_url: https://github.com/cnikit/cnikit/blob/main/docs/run/troubleshooting.md#target-failing
+          runbook_url: https://github.com/cnikit/cnikit/blob/main/docs/reference/finding-codes.md#target-failing
       - alert: CnikitConstantDrift
         expr: increase(cnikit_reconcile_drift_repaired_total[10m]) > 5
         for: 30m
@@ -115,7 +115,7 @@ groups:
         annotations:
           summary: The agent at {{ $labels.instance }} cannot repair the eBPF hooks of {{ $value }} interfaces or cgroups.
           description: Packets may pass without required hooks. Run cnikit-agent status there for the cause and the fix.
-          runbook_url: https://github.com/cnikit/cnikit/blob/main/docs/run/troubleshooting.md#ebpf-extensions
+          runbook_url: https://github.com/cnikit/cnikit/blob/main/docs/reference/finding-codes.md#ebpf-extensions
       - alert: CnikitHostNeedsAttention
         expr: cnikit_agent_warnings > 0
         for: 15m
@@ -123,4 +123,4 @@ groups:
         annotations:
           summary: The host at {{ $labels.instance }} has faults that the agent does not repair.
           description: Run cnikit-agent check there.
-          runbook_url: https://github.com/cnikit/cnikit/blob/main/docs/run/troubleshooting.md#finding-codes
+          runbook_url: https://github.com/cnikit/cnikit/blob/main/docs/reference/finding-codes.md
