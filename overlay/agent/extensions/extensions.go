@@ -88,6 +88,8 @@ type Options struct {
 	//   - from_device, to_device and xdp, at the interface with the node's address
 	//   - connect4 and connect6, at Cgroup
 	//
+	// The backend's DeviceKind decides whether its device has Ethernet headers; "tuntap" counts as TUN, never as TAP.
+	//
 	// Each hook needs a Collection, and each collection has one owner. SharedMaps names maps of Programs. Do not change
 	// a collection after the features' Configure functions have run.
 	Hooks []datapath.Hook
