@@ -39,6 +39,9 @@
 // program's type too, so with a pinned or shared one, ApplyWith finds the old program's type before it loads. If that
 // program is gone and the array is not, set the AttachType in your spec, or remove the array's pin.
 //
+// For the same reason, your own loader with cilium/ebpf before 0.21 may be unable to update an XDP link that an
+// attachment has created. It then has to unpin the link and attach again.
+//
 // An interface is identified by its index and the cookie of its network namespace, which an attachment doesn't keep
 // alive. If a point disappears, its interface moves to another namespace, or another tool detaches the program, Status
 // has [ErrGone]. Remove forgets such a point, and Activate(nil) omits it. An activation that names it attaches again if
