@@ -6,7 +6,7 @@
 //	extensiontest.Run(t, extensiontest.Subject{Serve: serve})
 //
 // The test passes if the extension hooks the entrypoints of either cnikit or Cilium. To require hooks for cnikit,
-// attach only [AgentDatapath]; for Cilium, attach only [Datapath].
+// attach only [AgentDatapath]; for Cilium, attach only [Datapath]. A hook that Cilium would refuse then fails too.
 //
 // [Extension] is a scripted extension for the tests of a host. Its hooks count or deny, and it can have any [Fault]:
 //
