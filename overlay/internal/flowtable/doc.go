@@ -22,8 +22,8 @@
 // TCP state, so TCP with NAT and pods that package overlay/policy isolates are left out, and so is everything during a
 // tunnel change. Read the hazards in the [guide] before you use it.
 //
-// Most short connections stay on the normal path, because it takes one packet in 16, or a bulk transfer, to trigger the
-// offload. Masqueraded UDP stays there too, as do fragments, IP options, oversized packets and connections with a
+// Only one packet in 16, or a bulk transfer, triggers the offload, so most short connections stay on the normal
+// path. Masqueraded UDP stays there too, as do fragments, IP options, oversized packets and connections with a
 // conntrack helper. So does a connection whose replies take another link, since they might leave unencrypted.
 //
 // # Limits
