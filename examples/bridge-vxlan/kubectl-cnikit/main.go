@@ -2,6 +2,13 @@
 // built on overlay/agent, and has no diagnosis of its own: it runs the agents' commands through pods/exec, and adds
 // what Kubernetes knows. See docs/reference/kubectl-cnikit.md.
 //
+// # Finding the agent
+//
+// The agent's container must be called agent or come first. The agent must be its command or entrypoint, without a
+// wrapper. With hostPID or shareProcessNamespace, it must be the command. The paths in its -status-file and -socket
+// must not use variables. An agent from before the first release may refuse a flag, and its node then never counts as
+// healthy.
+//
 // # Large clusters
 //
 // The commands status, test and dump ask all selected agents, 32 at a time, so every 32 agents that hang add one
