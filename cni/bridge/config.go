@@ -129,6 +129,7 @@ type Config struct {
 	// ADD and STATUS also fail if the configuration is outdated. That is so if the file names this network in
 	// "noBridgeFor", because the node's pods then use ptp, or in "podCIDRsFor" while the configuration has a subnet
 	// outside its "podCIDRs" and "subnets". Without "subnets", a configuration that has all "podCIDRs" passes too.
+	// One that only lacks a new Pod CIDR keeps working, and its pods get no IP from that CIDR.
 	AddNeedsReady bool `json:"addNeedsReady"`
 
 	requested
