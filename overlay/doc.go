@@ -23,7 +23,7 @@
 // The package uses neither the kernel nor Kubernetes. [github.com/cnikit/cnikit/overlay/vxlan] and
 // [github.com/cnikit/cnikit/overlay/wireguard] are ready-made backends, [github.com/cnikit/cnikit/overlay/file] and
 // [github.com/cnikit/cnikit/overlay/kube] are sources, and [github.com/cnikit/cnikit/overlay/agent] is a complete
-// daemon around them. The [design] explains how addresses are chosen and what happens when a source fails.
+// daemon around them. The [design] explains what the networks guarantee, and what happens when a source fails.
 //
 // # Problems
 //

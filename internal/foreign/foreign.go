@@ -2,7 +2,9 @@
 //
 // Most plugins remove CNI_IFNAME by its name. The DEL that must follow a failed ADD would thus remove the very
 // interface that made it fail. That DEL comes without a result, perhaps more than once and from another process, so
-// only a note on disk can tell it that the interface is somebody else's.
+// only a note on disk can tell it that the interface is somebody else's. A mark on the interface itself would
+// change what isn't ours. A delegate also notes the interface that it makes, because the runtime cannot vouch for a
+// name that it doesn't know.
 //
 // The package only reads the kernel, and links only the standard library, so that package cni can use it.
 package foreign

@@ -88,7 +88,8 @@
 //
 // The rules masquerade at priority 1000, after iptables (100) and firewalld (110), because a connection keeps its first
 // translation. The rules for [Config].TranslateSources come before kube-proxy's instead, so that its connections also
-// survive a change of the tunnel.
+// survive a change of the tunnel. One more rule comes first: a pod that sends from WireGuard's port to a node gets
+// another port, or conntrack would pass that node's tunnel packets to the pod.
 //
 // The sets clients4 and clients6 hold up to 200 ranges of [Config].Clients each, and stay while the program is down.
 // The node's own addresses are always translated, since its processes can use the tunnel address anyway. The

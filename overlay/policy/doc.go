@@ -48,6 +48,14 @@
 // mode counts them twice. The transaction that removes these copies may let a denied packet pass, if it also changes
 // that peer's labels.
 //
+// A revoked UDP flow loses its NAT with its conntrack entry, so the server's packets no longer come from the Service IP
+// or host port. If the client is allowed again meanwhile, the server sees it with another source port.
+//
+// When a node's last isolation ends, the kernel drops the packets that wait in other programs' NFQUEUEs.
+//
+// The selector by which a policy chooses its own pods is outside the node's budget, because these pods must be isolated
+// in any case.
+//
 // On older kernels, adding or removing a local pod takes time proportional to the local pods times the rules of their
 // cluster policies. In a user namespace, net.core.wmem_max limits the size of a transaction.
 //

@@ -125,7 +125,8 @@
 // it must have the configured VNI and port, and the node's underlay family. It must not have
 // any of these options of "ip link": group, external, gbp, proxy, rsc, l2miss, l3miss, ttl,
 // tos, maxaddress, master and, over IPv6, udp6zerocsumrx. Otherwise the device's target
-// fails, and names the option.
+// fails, and names the option. Such a device is never recreated to make it fit, because nodes
+// that still run its former owner depend on its settings.
 //
 // The backend changes the local address, the underlay link, learning and the MTU in place.
 // Settings that it doesn't know, such as df, last until the device is next created. On a

@@ -54,6 +54,7 @@ func MakeKey(keyFile string) (Keys, error) {
 // Rotate creates a node's next key, in the file keyFile+".next". Any process may call it, whether or not the backend
 // runs. If a rotation is pending, Rotate returns its keys. If keyFile is missing, the error matches [fs.ErrNotExist].
 //
+// A device has only one key, so a rotation leaves a gap in the traffic, which these steps keep short.
 // The backend advertises the next key, but uses the current one until the topology shows the next key for this node.
 // So the node and its peers change at about the same time, and a source that is down only delays the rotation.
 // The rotation is complete when [ReadKeys] returns the key as Current; the former private key is removed by then.
