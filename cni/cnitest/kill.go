@@ -51,7 +51,8 @@ func (p *caseEnv) onNewNode(name string, part func(q *caseEnv)) {
 }
 
 // killPlan lists the moments at which to kill a call, and the objects that remain after a normal ADD and DEL. A killed
-// call may leave those behind, too.
+// call may leave those behind, too. The moments are system calls, not times, because a leak can depend on a kill
+// between two particular calls.
 type killPlan struct {
 	moments     []moment
 	remains     map[string]bool // by objectKey

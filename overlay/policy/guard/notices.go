@@ -16,6 +16,8 @@ const noticesType = "cnikit-notices"
 
 // Notices returns the plugin that lets NetworkPolicies protect a pod from its first packet. Chain it behind any plugin
 // that connects pods to the node with a veth or netkit pair, or make it the "notify" delegate of cni/bridge or cni/ptp.
+// When chained, it leaves the link unprotected for a moment before its ADD and after its DEL, but the pod runs no
+// containers then.
 //
 // It reports each pod to the node agent, as [remote.Client.GatedNotices] does. While the agent is down, pods of
 // namespaces with policies wait; for the others it calls [Guard.Release] and [Guard.Restrict] itself. It refuses a pod
