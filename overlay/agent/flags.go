@@ -95,7 +95,7 @@ func (o *options) nameFlags(f *flag.FlagSet) {
 	if c.Template == nil {
 		f.StringVar(&c.Plugin, "plugin", c.Plugin, "`kind` of plugin in the default conflist: bridge, "+
 			"ptp (a route per pod), or auto; "+
-			"auto picks bridge on a new node whose kernel has br_netfilter and the bridge family of nftables, "+
+			"auto picks bridge on a new node whose kernel has br_netfilter and nft_meta_bridge, "+
 			"otherwise ptp; a node keeps its plugin, but leaves the bridge if it has neither br_netfilter nor pods; "+
 			"with a -topology file, an existing bridge stays unless you pass this flag")
 	}

@@ -207,11 +207,14 @@ func (c *Conn) try(content Table, first func(*Batch)) error {
 	return err
 }
 
-// LacksBridgeFamily reports whether the kernel refuses all tables of the bridge family. Any other failure, such as a
-// missing capability, is no refusal.
-func LacksBridgeFamily() bool { return lacksFamily(unix.NFPROTO_BRIDGE) }
+// LacksBridgeRules reports whether the kernel refuses rules for a bridge's ports, because it lacks the bridge family or
+// cannot load nft_meta_bridge. Any other failure, such as a missing capability, is no refusal.
+func LacksBridgeRules() bool { return lacksFamily(unix.NFPROTO_BRIDGE) }
 
-func lacksFamily(family byte) bool { return errors.Is(probe(family, Table{}), errors.ErrUnsupported) }
+func lacksFamily(family byte) bool {
+	ports := Chain{Rules: []Rule{NewRule("", IsNot(InLink, LinkName("lo")...))}}
+	return errors.Is(probe(family, Table{Chains: map[string]Chain{"ports": ports}}), errors.ErrUnsupported)
+}
 
 // ProbeFIB returns an error that matches [errors.ErrUnsupported] if the kernel lacks nft_fib_inet.
 func ProbeFIB() error {

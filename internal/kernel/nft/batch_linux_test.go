@@ -1,6 +1,7 @@
 package nft
 
 import (
+	"os"
 	"testing"
 
 	"github.com/stretchr/testify/assert"
@@ -8,6 +9,7 @@ import (
 	"golang.org/x/sys/unix"
 
 	"github.com/cnikit/cnikit/internal/kernel/netns"
+	"github.com/cnikit/cnikit/internal/test/guest"
 	"github.com/cnikit/cnikit/internal/test/testenv"
 )
 
@@ -32,4 +34,18 @@ func TestLacksFamily(t *testing.T) {
 		assert.False(t, lacksFamily(unix.NFPROTO_DECNET), "a missing capability is no refusal")
 		return unix.Capset(&header, &held[0])
 	}))
+}
+
+func TestBridgeRulesNeedTheirModule(t *testing.T) {
+	testenv.InGuest(t)
+	_, err := os.Stat("/sys/module/nft_meta_bridge")
+	assert.Equal(t, err != nil, LacksBridgeRules())
+}
+
+// Both guests have the bridge family, and load no module on demand.
+func TestBridgeRulesInGuests(t *testing.T) {
+	for _, last := range []string{"nf_tables", "nft_meta_bridge"} {
+		modules := []string{"crc32c_generic", "bridge", last}
+		guest.Test(t, "^TestBridgeRulesNeedTheirModule$", guest.Options{Kernel: guest.Oldest, Modules: modules})
+	}
 }

@@ -20,7 +20,7 @@ func Flush(*netns.NS) error { return errNoTables }
 
 func HasRules(byte, string, ...string) (bool, error) { return false, errNoTables }
 
-func LacksBridgeFamily() bool { return true }
+func LacksBridgeRules() bool { return true }
 
 func ProbeFIB() error { return errNoTables }
 

@@ -66,7 +66,7 @@ directRoutes: never
 acceptForward: true
 
 # How pods are attached. bridge needs the kernel module br_netfilter. ptp routes to each pod, and costs slightly less.
-# auto gives a new node bridge, or ptp if the module is not loaded or nftables lacks the bridge family, as in WSL2.
+# auto gives a new node bridge, or ptp if the module is not loaded or the kernel lacks nft_meta_bridge, as in WSL2.
 # With auto, a node that has the bridge switches to ptp when it boots without the module.
 plugin: auto
 # Bridge and ptp pods on the same node cannot reach each other, so a changed plugin applies only to new nodes. false

@@ -223,8 +223,8 @@ func BridgeObstacle() string {
 	switch {
 	case !HasBridgeNetfilter():
 		return NoBridgeNetfilter
-	case nft.LacksBridgeFamily():
-		return "policies on a bridge need the bridge family of nftables, which the kernel lacks"
+	case nft.LacksBridgeRules():
+		return "policies on a bridge need the bridge family of nftables with nft_meta_bridge, which the kernel lacks"
 	}
 	return ""
 }
