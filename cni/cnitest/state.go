@@ -27,7 +27,8 @@ import (
 // counters, interface indexes, IDs of programs.
 //
 // A State does not have sysctls, the VLANs of bridge ports, the rules of iptables-legacy, programs on cgroups
-// or the content of eBPF maps. Pins are files in a directory.
+// or the content of eBPF maps. Pins are files in a directory. Of a link, it has the name, kind, MTU, MAC address,
+// master, alias, the flags up and promisc, and a VXLAN device's parameters, but not the queue length or offloads.
 type State []string
 
 // State returns the state of the namespace and of all files below the directories. A directory that does not

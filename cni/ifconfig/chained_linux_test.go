@@ -92,21 +92,27 @@ func testSourceRouting(t *testing.T, withDefaultRoute int) {
 func TestFailedAddIsUndone(t *testing.T) {
 	node, pod := newSpace(t), newSpace(t)
 	r := attach(t, node, pod, netif.Veth{Name: "port", Peer: "eth0"})
+	queueLength := func() int {
+		link, err := pod.nl.Link("eth0")
+		require.NoError(t, err)
+		return link.Attrs().TxQLen
+	}
+	before := queueLength()
+
 	failing, late := sourceRouting(), errors.New("late")
 	failing.Add = func(_ context.Context, r *request) (*cni.Result, error) {
 		require.NoError(t, ifconfig.InContainer(r, func(_ *netif.Namespace, i netif.Interface) error {
 			return i.SetMTU(1400)
 		}))
 		require.NoError(t, lengthenQueue(r))
+		require.Equal(t, 5000, queueLength())
 		return nil, late
 	}
 	require.ErrorIs(t, call(t, node, failing, cni.CommandAdd, r), late)
 	link, err := pod.Link("eth0")
 	require.NoError(t, err)
 	require.Equal(t, 1500, link.MTU)
-	end, err := node.nl.Link("port")
-	require.NoError(t, err)
-	require.Equal(t, 5000, end.Attrs().TxQLen)
+	require.Equal(t, before, queueLength())
 }
 
 // One Release function serves DEL and GC, which does not have a namespace.

@@ -1,6 +1,7 @@
 package ifconfig_test
 
 import (
+	"context"
 	"testing"
 
 	"github.com/vishvananda/netlink"
@@ -25,22 +26,32 @@ func TestCableConforms(t *testing.T) {
 	}, cnitest.Options{Strict: true})
 }
 
-// lengthenQueue changes a property of the node's end that netif does not have.
+// lengthenQueue changes a property that netif does not have, and so registers the undo itself.
 func lengthenQueue(r *request) error {
-	node, err := netif.Current()
+	old, err := swapQueueLength(r, 5000)
 	if err != nil {
 		return err
 	}
-	defer node.Close()
-	end, err := ifconfig.HostEnd(r, node)
-	if err != nil {
+
+	r.Undo("lengthen the queue", func(context.Context) error {
+		_, err := swapQueueLength(r, old)
 		return err
-	}
-	return node.Netlink(func(h *netlink.Handle) error {
-		link, err := h.LinkByIndex(end.Index())
-		if err != nil {
-			return err
-		}
-		return h.LinkSetTxQLen(link, 5000)
 	})
+	return nil
+}
+
+// swapQueueLength opens the container's namespace anew, because an undo runs after the ADD has closed its handles.
+func swapQueueLength(r *request, length int) (old int, err error) {
+	err = ifconfig.InContainer(r, func(pod *netif.Namespace, i netif.Interface) error {
+		return pod.Netlink(func(h *netlink.Handle) error {
+			link, err := h.LinkByIndex(i.Index())
+			if err != nil {
+				return err
+			}
+
+			old = link.Attrs().TxQLen
+			return h.LinkSetTxQLen(link, length)
+		})
+	})
+	return old, err
 }
