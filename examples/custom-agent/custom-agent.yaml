@@ -86,6 +86,7 @@ spec:
             seccompProfile: {type: RuntimeDefault}
             seLinuxOptions: {type: spc_t} # other types may not write to the node's directories
             # To load eBPF programs, run CHECK or change the MTU of running pods, add SYS_ADMIN.
+            # eBPF programs also need the node's /sys/fs/bpf as a volume.
             capabilities:
               drop: [ALL]
               add:

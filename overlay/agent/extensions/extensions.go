@@ -269,7 +269,8 @@ func (x *Host) check(context.Context, agent.Config) error {
 	if dir := x.opts.BPFDir; !inBPFFS(dir) {
 		found = append(found, reconcile.Finding{
 			Code: codes.BPFFSMissing, Subject: dir, Message: fmt.Sprintf("-bpf-dir: %s is not in a bpf file system", dir),
-			Fix: "run mount -t bpf bpf /sys/fs/bpf on the node, and then restart the agent if it runs in a container",
+			Fix: "run mount -t bpf bpf /sys/fs/bpf on the node; if the agent runs in a container, " +
+				"give it that directory as a volume, and restart it",
 		})
 	}
 	if dir := x.opts.Cgroup; dir != "" && (!nodehost.HasFile(dir, ".") || nodehost.MountOf(dir).Kind != "cgroup2") {
