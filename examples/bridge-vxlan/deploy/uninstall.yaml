@@ -216,3 +216,61 @@ spec:
             allowPrivilegeEscalation: false
             capabilities:
               drop: [ALL]
+---
+# The Job's node can read its token, so this policy lets the token do nothing but remove our own values.
+apiVersion: admissionregistration.k8s.io/v1
+kind: ValidatingAdmissionPolicy
+metadata:
+  name: cnikit-cleanup
+  labels:
+    app.kubernetes.io/name: cnikit-cleanup
+spec:
+  failurePolicy: Fail
+  matchConstraints:
+    resourceRules:
+      - apiGroups: [""]
+        apiVersions: ["*"]
+        operations: [UPDATE]
+        resources: [nodes/status, pods/status]
+  matchConditions:
+    - name: cleanup
+      expression: request.userInfo.username.matches('^system:serviceaccount:[^:]+:cnikit-cleanup$')
+  variables:
+    - name: after
+      expression: dyn(object)
+    - name: before
+      expression: dyn(oldObject)
+    - name: annotations
+      expression: object.metadata.?annotations.orValue({})
+    - name: oldAnnotations
+      expression: oldObject.metadata.?annotations.orValue({})
+    - name: conditions
+      expression: variables.after.status.?conditions.orValue([])
+    - name: oldConditions
+      expression: variables.before.status.?conditions.orValue([])
+  validations:
+    - expression: >-
+        variables.annotations.all(k, variables.annotations[?k] == variables.oldAnnotations[?k]) &&
+        variables.oldAnnotations.all(k, k in variables.annotations ||
+        k in ['cnikit.io/tunnel', 'cnikit.io/underlay-address', 'cnikit.io/public-address'] ||
+        k.startsWith('data.cnikit.io/')) &&
+        (variables.conditions == variables.oldConditions || variables.conditions ==
+        variables.oldConditions.filter(c, !(c.type in ['NetworkUnavailable', 'cnikit.io/Addresses']))) &&
+        variables.after.metadata.all(k, k in ["managedFields","annotations"] ||
+        k in variables.before.metadata && variables.after.metadata[k] == variables.before.metadata[k]) &&
+        variables.before.metadata.all(k, k in ["managedFields","annotations"] || k in variables.after.metadata) &&
+        variables.after.status.all(k, k in ["conditions"] ||
+        k in variables.before.status && variables.after.status[k] == variables.before.status[k]) &&
+        variables.before.status.all(k, k in ["conditions"] || k in variables.after.status)
+      reason: Forbidden
+      message: the cleanup may only remove the network's annotations and conditions
+---
+apiVersion: admissionregistration.k8s.io/v1
+kind: ValidatingAdmissionPolicyBinding
+metadata:
+  name: cnikit-cleanup
+  labels:
+    app.kubernetes.io/name: cnikit-cleanup
+spec:
+  policyName: cnikit-cleanup
+  validationActions: [Deny]

@@ -140,7 +140,7 @@ policyPublish: auto
 
 # ValidatingAdmissionPolicies confine the RBAC permissions of advertise, events, extensions, nodeCondition and
 # policyPublish to the agent's own node. They need Kubernetes 1.30. With false, each agent can write for all nodes and
-# create any Event.
+# create any Event, and nothing confines the Job of an uninstall.
 admissionPolicies: true
 
 # The TCP port for probes and metrics on each node.

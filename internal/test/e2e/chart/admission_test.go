@@ -144,6 +144,38 @@ func (s tools) testNodes(agent, unbound typed.CoreV1Interface) {
 	}
 }
 
+// testCleanupIsConfined tries other writes with the token of the cleanup Job. The Job's own show what is allowed.
+func (s tools) testCleanupIsConfined(pod *corev1.Pod) {
+	const refusal = "the cleanup may only remove"
+	job := s.as(s.token(system, "cnikit-cleanup", nil))
+
+	// A dry run changes nothing while the API server has yet to load the policy.
+	patchPod := func(patch string) error {
+		_, err := job.Pods(system).Patch(s.Context(), pod.Name, types.StrategicMergePatchType, []byte(patch),
+			metav1.PatchOptions{DryRun: []string{metav1.DryRunAll}}, "status")
+		return err
+	}
+	s.awaitRefusal(refusal, func() error { return patchPod(`{"metadata":{"labels":{"role":"admin"}}}`) })
+	for _, patch := range []string{
+		`{"status":{"podIP":"10.0.0.9","podIPs":[{"ip":"10.0.0.9"}]}}`,
+		`{"status":{"conditions":[{"type":"cnikit.io/Addresses","message":"10.0.0.9"}]}}`,
+	} {
+		require.ErrorContains(s, patchPod(patch), refusal, patch)
+	}
+
+	for _, patch := range []string{
+		`{"metadata":{"annotations":{"other":null}}}`,
+		`{"metadata":{"annotations":{"other":"b"}}}`,
+		`{"metadata":{"annotations":{"data.cnikit.io/publicKey":"k"}}}`,
+		`{"metadata":{"labels":null}}`,
+		`{"status":{"addresses":null}}`,
+		`{"status":{"conditions":[{"type":"Ready","$patch":"delete"}]}}`,
+		`{"status":{"conditions":[{"type":"NetworkUnavailable","status":"True"}]}}`,
+	} {
+		require.ErrorContains(s, s.patchNode(job, "own", patch), refusal, patch)
+	}
+}
+
 func (s tools) testEvents(agent, unbound typed.CoreV1Interface) {
 	record := func(client typed.CoreV1Interface, namespace string, about corev1.ObjectReference) error {
 		_, err := client.Events(namespace).Create(s.Context(),

@@ -134,6 +134,18 @@ func TestPublishingIsTheDefaultOnlyWhereItIsConfined(t *testing.T) {
 	}
 }
 
+func TestTheCleanupIsConfinedWhereTheClusterCanDoThat(t *testing.T) {
+	t.Parallel()
+	s := newTools(t)
+	for flags, confined := range map[string]bool{
+		"": true, "--kube-version=v1.29.9": false, "--set=admissionPolicies=false": false,
+	} {
+		all := s.template(append(strings.Fields(flags), "--set=uninstall=true")...)
+		require.NotNil(t, all["Job/cnikit-cleanup"], flags)
+		require.Equal(t, confined, all["ValidatingAdmissionPolicyBinding/cnikit-cleanup"] != nil, flags)
+	}
+}
+
 func TestValues(t *testing.T) {
 	t.Parallel()
 	s := newTools(t)
@@ -274,7 +286,7 @@ func TestValues(t *testing.T) {
 		}
 	})
 	s.run("uninstall", func(s tools) {
-		all := s.template(append(flags, everyComponent, "--set=networkPolicy=true,uninstall=true")...)
+		all := s.template(append(flags, everyComponent, "--set=networkPolicy=true,admissionPolicies=true,uninstall=true")...)
 		ds := s.daemonSet(all, "cnikit-uninstall")
 		require.Equal(s, []string{"-vni=7"}, ds.Spec.Template.Spec.InitContainers[0].Args)
 		require.Subset(s, hostPaths(ds), directories)

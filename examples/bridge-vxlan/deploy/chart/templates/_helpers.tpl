@@ -60,11 +60,15 @@ terminationGracePeriodSeconds: 5 # the program ends at once
 {{- if or .Values.advertise (has "wireguard" (list .Values.backend .Values.alsoReceive)) }}true{{ end -}}
 {{- end }}
 
+{{/* Not empty if admission policies are wanted, and the cluster has them. */}}
+{{- define "cnikit.confines" -}}
+{{- if and .Values.admissionPolicies (semverCompare ">=1.30-0" .Capabilities.KubeVersion.Version) }}true{{ end -}}
+{{- end }}
+
 {{/* Not empty if agents publish the IPs of starting pods. auto needs the admission policy that confines the writes. */}}
 {{- define "cnikit.publishes" -}}
 {{- if eq (toString .Values.policyPublish) "auto" }}
-{{- $confined := and .Values.admissionPolicies (semverCompare ">=1.30-0" .Capabilities.KubeVersion.Version) }}
-{{- if and .Values.networkPolicy $confined }}true{{ end }}
+{{- if and .Values.networkPolicy (include "cnikit.confines" .) }}true{{ end }}
 {{- else if .Values.policyPublish }}true{{ end -}}
 {{- end }}
 

@@ -14,6 +14,54 @@ annotations:
 {{- end }}
 {{- end }}
 {{- if .Values.uninstall }}
+{{- if include "cnikit.confines" . }}
+# The Job's node can read its token, so this policy lets the token do nothing but remove our own values.
+apiVersion: admissionregistration.k8s.io/v1
+kind: ValidatingAdmissionPolicy
+metadata:
+  {{- include "cnikit.cleanup" $released | nindent 2 }}
+spec:
+  failurePolicy: Fail
+  matchConstraints:
+    resourceRules:
+      - apiGroups: [""]
+        apiVersions: ["*"]
+        operations: [UPDATE]
+        resources: [nodes/status, pods/status]
+  matchConditions:
+    - name: cleanup
+      expression: request.userInfo.username.matches('^system:serviceaccount:[^:]+:cnikit-cleanup$')
+  variables:
+    {{- include "cnikit.versions" . | nindent 4 }}
+    - name: annotations
+      expression: object.metadata.?annotations.orValue({})
+    - name: oldAnnotations
+      expression: oldObject.metadata.?annotations.orValue({})
+    - name: conditions
+      expression: variables.after.status.?conditions.orValue([])
+    - name: oldConditions
+      expression: variables.before.status.?conditions.orValue([])
+  validations:
+    - expression: >-
+        variables.annotations.all(k, variables.annotations[?k] == variables.oldAnnotations[?k]) &&
+        variables.oldAnnotations.all(k, k in variables.annotations ||
+        {{- include "cnikit.ownAnnotation" . | nindent 8 }}) &&
+        (variables.conditions == variables.oldConditions || variables.conditions ==
+        variables.oldConditions.filter(c, !(c.type in ['NetworkUnavailable', 'cnikit.io/Addresses']))) &&
+        {{- include "cnikit.unchanged" (list "metadata" "managedFields" "annotations") | nindent 8 }} &&
+        {{- include "cnikit.unchanged" (list "status" "conditions") | nindent 8 }}
+      reason: Forbidden
+      message: the cleanup may only remove the network's annotations and conditions
+---
+apiVersion: admissionregistration.k8s.io/v1
+kind: ValidatingAdmissionPolicyBinding
+metadata:
+  {{- include "cnikit.cleanup" $released | nindent 2 }}
+spec:
+  policyName: cnikit-cleanup
+  validationActions: [Deny]
+---
+{{- end }}
 apiVersion: v1
 kind: ServiceAccount
 metadata:

@@ -57,6 +57,12 @@ object.status.?conditions.orValue([]).filter(c, c.type != '{{ . }}') ==
 oldObject.status.?conditions.orValue([]).filter(c, c.type != '{{ . }}')
 {{- end }}
 
+{{/* CEL: the key k is one of our annotations of a Node. */}}
+{{- define "cnikit.ownAnnotation" -}}
+k in ['cnikit.io/tunnel', 'cnikit.io/underlay-address', 'cnikit.io/public-address'] ||
+k.startsWith('data.cnikit.io/')
+{{- end }}
+
 {{/*
 The policy for nodes/status; the argument is its name. A request must pass all policies, so the policies of advertise
 and nodeCondition each allow the writes of both.
@@ -78,8 +84,7 @@ and nodeCondition each allow the writes of both.
       message: an agent may change only the Node that its token names
     - expression: >-
         variables.changedAnnotations.all(k,
-        k in ['cnikit.io/tunnel', 'cnikit.io/underlay-address', 'cnikit.io/public-address'] ||
-        k.startsWith('data.cnikit.io/')) &&
+        {{- include "cnikit.ownAnnotation" . | nindent 8 }}) &&
         {{- include "cnikit.unchanged" (list "metadata" "managedFields" "annotations") | nindent 8 }} &&
         {{- include "cnikit.unchanged" (list "status" "conditions") | nindent 8 }} &&
         {{- include "cnikit.otherConditions" "NetworkUnavailable" | nindent 8 }}
