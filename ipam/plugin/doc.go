@@ -3,7 +3,7 @@
 //
 // [Plugin] returns the finished plugin, of type "cnikit-ipam". It uses the configuration and the directory of the
 // reference host-local plugin, see [Config], and adds exclusions, quarantine, and an answer to STATUS. See the
-// [reference] and the [differences from host-local]. [New] serves any other allocator under a name of its own, [Over]
+// [reference], which also lists the differences. [New] serves any other allocator under a name of its own, [Over]
 // an allocator that depends on the request. The program of a plugin is one line, cni.Main(plugin.Plugin().Handler()); a
 // built-in plugin is an entry of [cni.Builtin].
 //
@@ -50,5 +50,4 @@
 //   - 100: CHECK found that the attachment has lost an address.
 //
 // [reference]: https://github.com/cnikit/cnikit/blob/main/docs/reference/plugins.md#ipam
-// [differences from host-local]: https://github.com/cnikit/cnikit/blob/main/docs/reference/plugins.md#differences-from-host-local
 package plugin
