@@ -29,11 +29,6 @@
 {{- end }}
 {{- end }}
 {{- end }}
-{{- $rangesInArgs := regexMatch "(^| )--?wireguard-pod-ranges=[^ ]" (join " " .Values.extraArgs) }}
-{{- if and (eq .Values.backend "wireguard") (not (or .Values.podRanges $rangesInArgs .Values.uninstall)) }}
-{{- $leak := "backend=wireguard would send packets for the pods of an unknown or deleted Node unencrypted" }}
-{{- fail (printf "podRanges: is empty, so %s; %s" $leak $rangesFix) }}
-{{- end }}
 {{- range $arg := .Values.extraArgs }}
 {{- $name := splitList "=" $arg | first | trimAll "-" }}
 {{- with get (pick $.Values "mtu" "port" "vni") $name }}
@@ -55,6 +50,13 @@
 {{- fail (printf "backend: nodes with %s would not reach the nodes that still have %s; %s" $new $old $way) }}
 {{- end }}
 {{- end }}
+{{- end }}
+
+{{- /* A skipped step is reported first, because that step is the one that sets podRanges. */}}
+{{- $rangesInArgs := regexMatch "(^| )--?wireguard-pod-ranges=[^ ]" (join " " .Values.extraArgs) }}
+{{- if and (eq .Values.backend "wireguard") (not (or .Values.podRanges $rangesInArgs .Values.uninstall)) }}
+{{- $leak := "backend=wireguard would send packets for the pods of an unknown or deleted Node unencrypted" }}
+{{- fail (printf "podRanges: is empty, so %s; %s" $leak $rangesFix) }}
 {{- end }}
 
 {{- /* These flags also need an RBAC permission, a volume, a probe or the container install. */}}
