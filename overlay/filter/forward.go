@@ -233,9 +233,9 @@ func openedNote(o firewall.Opening) reconcile.Finding {
 	}
 
 	note.Message += " for the cluster's own traffic; other hosts reach host ports only as far as the input chains allow"
-	note.Fix = "to open NodePorts and load balancers, run `ufw route allow proto tcp to POD_RANGE port POD_PORT` " +
-		"for kube-proxy's nftables mode, or `ufw allow NODE_PORT/tcp` for IPVS; its iptables mode opens most of them " +
-		"before ufw can refuse; " + forwardAdvice
+	note.Fix = "to open a NodePort, run `ufw allow NODE_PORT/tcp`; a load balancer's IP needs the same for its port " +
+		"with IPVS, or `ufw route allow proto tcp to POD_RANGE port POD_PORT` in kube-proxy's nftables mode; " +
+		"its iptables mode opens most of them before ufw can refuse; " + forwardAdvice
 	return note
 }
 

@@ -255,7 +255,7 @@ func (f *Backend) podObstacles(all *paths, results []firewall.Result, pending bo
 			fix = "unless that is intended, " + fix
 		case slices.Equal(cut[c], []string{toHostPorts}) && len(f.openings()) > 0: // as on any closed host
 			level = reconcile.Advisory
-			fix = "unless that is intended, accept incoming connections to the host ports, " +
+			fix = "unless that is intended, accept incoming connections to the host ports, as with `ufw allow PORT/tcp`, " +
 				"or forwarded packets to the pods' container ports"
 		case slices.Equal(cut[c], []string{fromBoundSockets}):
 			level = reconcile.Advisory
