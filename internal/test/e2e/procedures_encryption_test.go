@@ -49,6 +49,7 @@ func (o *operator) testEncryption(t *testing.T) {
 	o.run(t, "forget keys")
 	require.NotContains(t, o.shell(t, "kubectl get nodes -o jsonpath='{..annotations}'"), "cnikit.io/")
 	o.requireNoWireGuard(t)
+	o.requirePodRanges(t) // the value stays, and applies to VXLAN too
 	requireAllPairs(t, pods...)
 	o.run(t, "drain")
 	o.removeWithHelm(t)
@@ -107,7 +108,7 @@ func (o *operator) requireNoWireGuard(t *testing.T) {
 	t.Helper()
 	for _, n := range o.nodes {
 		require.Empty(t, shellOn(t, n, `ls /var/lib/cnikit
-			(ip -o link; ip route; nft list tables) | grep -E 'cnikit.wg|wireguard|blackhole' || true`), n.Name())
+			(ip -o link; ip route; nft list tables) | grep -E 'cnikit.wg|wireguard' || true`), n.Name())
 	}
 }
 
