@@ -397,13 +397,21 @@ func TestTheProtectionIsRepaired(t *testing.T) {
 		saved := n.saveRuleset()
 		victim := n.attach("victim")
 
+		loseEntry := func() { n.run("bridge", "fdb", "del", victim.mac().String(), "dev", victim.port, "master") }
+		if testenv.Before(6, 18) { // a user namespace cannot delete an entry, but it can let one expire
+			loseEntry = func() {
+				n.run("bridge", "fdb", "replace", victim.mac().String(), "dev", victim.port, "master", "dynamic")
+				n.age()
+			}
+		}
+
 		for name, damage := range map[string]func(){
 			"a flush":          func() { n.run("nft", "flush ruleset") },
 			"a saved ruleset":  func() { n.run("nft", "-f", saved) },
 			"a lost element":   func() { n.run("nft", "flush set "+neighborsTable+" ports") },
 			"another group":    func() { n.ip("link set " + thief.port + " group default") },
 			"flooding":         func() { n.run("bridge", "link", "set", "dev", thief.port, "flood", "on") },
-			"a lost entry":     func() { n.run("bridge", "fdb", "del", victim.mac().String(), "dev", victim.port, "master") },
+			"a lost entry":     loseEntry,
 			"a deleted bridge": func() { n.ip("link del cni0") },
 		} {
 			t.Log(name)
