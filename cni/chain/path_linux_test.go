@@ -282,9 +282,6 @@ func TestCachedPathOfASharedNamespace(t *testing.T) {
 	} {
 		for _, theirName := range []string{"shared", "alias"} {
 			t.Run(name+"/"+theirName, func(t *testing.T) {
-				if test.passed && theirName == "shared" {
-					testenv.Since(t, 5, 14, "SO_NETNS_COOKIE")
-				}
 				path := filepath.Join(t.TempDir(), "shared")
 				alias := filepath.Join(t.TempDir(), "alias")
 				mountNamespace(t, path)
@@ -293,7 +290,10 @@ func TestCachedPathOfASharedNamespace(t *testing.T) {
 				k, l := attachedAt(t, path, wholeResult) // so the record lacks the index, as an old one does
 				runIP(t, path, test.commands...)
 				k.addSuccessor(map[string]string{"shared": path, "alias": alias}[theirName], test.successor)
-				assertPathOfDeletions(t, k, l, map[bool]string{true: path}[test.passed])
+
+				// Before Linux 5.14 there is no cookie, so only the interface can show that the namespace is still ours.
+				recognized := identify(path).Cookie != 0 || slices.Equal(test.commands, ours)
+				assertPathOfDeletions(t, k, l, map[bool]string{true: path}[test.passed && recognized])
 			})
 		}
 	}
