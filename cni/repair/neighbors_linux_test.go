@@ -13,11 +13,13 @@ import (
 
 	"github.com/stretchr/testify/assert"
 	"github.com/stretchr/testify/require"
+	"github.com/vishvananda/netlink"
 	"golang.org/x/sys/unix"
 
 	"github.com/cnikit/cnikit/cni/bridge"
 	"github.com/cnikit/cnikit/cni/repair"
 	"github.com/cnikit/cnikit/internal/codes"
+	"github.com/cnikit/cnikit/internal/kernel/nl"
 	"github.com/cnikit/cnikit/internal/test/rig"
 	"github.com/cnikit/cnikit/internal/test/testenv"
 	"github.com/cnikit/cnikit/reconcile"
@@ -49,6 +51,16 @@ func (n *node) detach(p *pod) {
 
 // age makes the bridge forget what it has learned, as after ten quiet minutes.
 func (n *node) age() { n.ip("link set cni0 type bridge fdb_flush") }
+
+// tryDeletingEntries fails if the kernel does not let the test's user namespace delete forwarding entries.
+func (n *node) tryDeletingEntries() error {
+	conn, err := nl.Open()
+	require.NoError(n.t, err)
+	defer conn.Close()
+
+	const absentLink = 4711
+	return conn.DelFDB(&netlink.Neigh{LinkIndex: absentLink, HardwareAddr: net.HardwareAddr{2, 0, 0, 0, 0, 1}})
+}
 
 // awaitPin waits until a port has a static entry for a MAC address.
 func (n *node) awaitPin(port string, mac net.HardwareAddr) {
@@ -398,7 +410,7 @@ func TestTheProtectionIsRepaired(t *testing.T) {
 		victim := n.attach("victim")
 
 		loseEntry := func() { n.run("bridge", "fdb", "del", victim.mac().String(), "dev", victim.port, "master") }
-		if testenv.Before(6, 18) { // a user namespace cannot delete an entry, but it can let one expire
+		if n.tryDeletingEntries() != nil { // but an entry can expire
 			loseEntry = func() {
 				n.run("bridge", "fdb", "replace", victim.mac().String(), "dev", victim.port, "master", "dynamic")
 				n.age()
@@ -502,6 +514,7 @@ func (n *node) isProtected(pods ...*pod) bool {
 
 func TestTheProtectionEndsWithTheNetworkOrItsBridge(t *testing.T) {
 	onAgentsBridge(t, func(t *testing.T, n *node) {
+		testenv.Probed(t, 6, 18, "RTM_DELNEIGH for a bridge in a user namespace", n.tryDeletingEntries())
 		stop := n.keep()
 		keeper := n.keeper
 		stop()
