@@ -58,7 +58,7 @@ func TestTheAgentBesideAFirewall(t *testing.T) {
 	r.require(t, "note", "filter", finding{Code: codes.TunnelDrops, Text: []string{" 0 from pods"}})
 	opened := finding{Code: codes.FirewallOpened, Subject: "chain FORWARD in the nftables table ip filter"}
 	r.require(t, "note", "firewall", opened)
-	exposed := finding{Code: codes.FirewallOpened, Text: []string{"NodePorts"}}
+	exposed := finding{Code: codes.FirewallOpened, Text: []string{"to open a NodePort, run `ufw allow NODE_PORT/tcp`"}}
 	requireFinding(t, a.awaitOnlyFindings(t, unknown).NoteFindings, exposed)
 
 	require.NoError(t, p.del(t))
