@@ -102,8 +102,8 @@ unpack_image() {
 }
 
 # Networking, virtual links and their foundations need no hardware: a tenth of all modules.
-# The file systems and virtio give a guest the files of its host.
-modules='kernel/((arch|crypto|lib|net|fs/(9p|fscache|netfs|overlayfs)|drivers/virtio)/.*|drivers/net/((bonding|ipvlan|netdevsim|ovpn|team|vxlan|wireguard)/)?[^/]*)'
+# 9p, overlayfs and virtio give a guest the files of its host. Tests of disk faults mount ext4 on a loop device.
+modules='kernel/((arch|crypto|lib|net|fs/(9p|ext4|fscache|jbd2|netfs|overlayfs)|drivers/virtio)/.*|(drivers/block/loop|fs/mbcache)\.ko.*|drivers/net/((bonding|ipvlan|netdevsim|ovpn|team|vxlan|wireguard)/)?[^/]*)'
 
 cached() { [ "$(cat "$cache/$1/selection" 2>/dev/null)" = "$modules" ]; }
 

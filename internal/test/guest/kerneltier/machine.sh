@@ -10,6 +10,7 @@ shift
 mount --make-rshared /
 mkdir -p /dev/net /dev/shm
 [ -e /dev/net/tun ] || mknod -m 666 /dev/net/tun c 10 200
+[ -e /dev/loop-control ] || mknod -m 660 /dev/loop-control c 10 237
 ln -s /proc/self/fd /dev/fd
 ln -s /proc/self/fd/0 /dev/stdin
 ulimit -H -n 524288
