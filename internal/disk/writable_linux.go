@@ -8,23 +8,23 @@ import (
 )
 
 // CheckWritable returns an errno if files cannot be created in a directory, or in its nearest parent if it is missing.
-// It writes nothing, so it does not detect a full disk.
+// It changes nothing, so it does not detect a full disk.
 func CheckWritable(dir string) error {
 	err := unix.Access(dir+"/", unix.W_OK|unix.X_OK)
 	if parent := filepath.Dir(dir); errors.Is(err, unix.ENOENT) && parent != dir {
 		return CheckWritable(parent)
 	}
-	return err
+	if err != nil {
+		return err
+	}
+	return CheckAlive(dir)
 }
 
-// CheckAlive returns an errno if the file system of a file has stopped after an error. Since Linux 6.12, ext4 then
-// still passes [CheckWritable], but refuses to open a file for writing. CheckAlive ignores a missing file, and changes
-// nothing.
-func CheckAlive(file string) error {
-	fd, err := unix.Open(file, unix.O_WRONLY|unix.O_NONBLOCK|unix.O_NOFOLLOW|unix.O_CLOEXEC, 0)
-	if err == nil {
-		return unix.Close(fd)
-	}
+// CheckAlive returns an errno if the file system of a directory has stopped after an error. Many kernels then no longer
+// mark ext4 read-only, and Linux 6.1 even opens its files for writing. Only a request that needs the journal fails on
+// all of them, so CheckAlive removes an attribute that nothing has.
+func CheckAlive(dir string) error {
+	err := unix.Removexattr(dir, "user.cnikit.absent")
 	if errors.Is(err, unix.EROFS) || errors.Is(err, unix.EIO) {
 		return err
 	}

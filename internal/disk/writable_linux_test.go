@@ -1,6 +1,7 @@
 package disk_test
 
 import (
+	"fmt"
 	"os"
 	"os/exec"
 	"path/filepath"
@@ -8,6 +9,7 @@ import (
 	"testing"
 
 	"github.com/stretchr/testify/require"
+	"golang.org/x/sys/unix"
 
 	"github.com/cnikit/cnikit/internal/disk"
 	"github.com/cnikit/cnikit/internal/test/testenv"
@@ -53,8 +55,22 @@ func TestFaultsOfExt4(t *testing.T) {
 	require.NoError(t, file.Close())
 	require.ErrorIs(t, disk.CheckSpace(dir, true), syscall.ENOSPC)
 
-	stopped := func() bool { return disk.CheckWritable(dir) != nil || disk.CheckAlive(file.Name()) != nil }
-	require.False(t, stopped())
-	_ = syscall.Mount("", dir, "", syscall.MS_REMOUNT, "abort") // some kernels return the simulated error
-	require.True(t, stopped())
+	require.NoError(t, disk.CheckWritable(dir), "a full disk has not stopped")
+	injectError(t, dir)
+	require.Error(t, disk.CheckAlive(dir))
+	require.Error(t, disk.CheckWritable(dir))
+	require.Error(t, disk.CheckWritable(filepath.Join(dir, "missing")))
+}
+
+// injectError makes the ext4 at dir act as if it had found corruption. The mount option abort is no substitute: older
+// kernels make the file system writable again when that remount fails.
+func injectError(t *testing.T, dir string) {
+	t.Helper()
+	var stat unix.Stat_t
+	require.NoError(t, unix.Stat(dir, &stat))
+	device, err := os.Readlink(fmt.Sprintf("/sys/dev/block/%d:%d", unix.Major(stat.Dev), unix.Minor(stat.Dev)))
+	require.NoError(t, err)
+
+	trigger := filepath.Join("/sys/fs/ext4", filepath.Base(device), "trigger_fs_error")
+	testenv.Need(t, "a writable sysfs", os.WriteFile(trigger, []byte("a test"), 0))
 }

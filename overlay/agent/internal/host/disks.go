@@ -2,7 +2,6 @@ package host
 
 import (
 	"errors"
-	"path/filepath"
 	"syscall"
 
 	"github.com/cnikit/cnikit/internal/disk"
@@ -17,10 +16,6 @@ type Disks struct {
 // the agent cannot tell. withContent is false for an empty file.
 func (d *Disks) Check(dir string, withContent bool) error {
 	err := disk.CheckWritable(dir)
-	if err == nil {
-		err = disk.CheckAlive(filepath.Join(dir, "lock")) // every directory of leases has this file
-	}
-
 	if errors.Is(err, syscall.EROFS) && !d.wasWritable[dir] && mayBeOurView(MountOf(dir)) {
 		return nil
 	}
