@@ -493,6 +493,7 @@ func TestFollowingTheHostsRulesIsNoDrift(t *testing.T) {
 
 func TestALongBlockListKeepsHostPortsOpen(t *testing.T) {
 	t.Parallel()
+	testenv.RealRoot(t) // in a user namespace, net.core.wmem_max limits the transaction
 	s := newGuardedSite(t, filter.Config{})
 	s.a.mapPort(443, 444)
 
