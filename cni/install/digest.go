@@ -6,8 +6,10 @@ import (
 	"debug/buildinfo"
 	"encoding/hex"
 	"fmt"
+	"hash"
 	"io"
 	"io/fs"
+	"math"
 	"os"
 	"runtime/debug"
 	"strings"
@@ -37,6 +39,10 @@ type digester struct {
 	mu       sync.Mutex
 	current  map[disk.Identity]cachedDigest // the files of this pass, by their identity without ctime
 	previous map[disk.Identity]cachedDigest // the same for the pass before
+
+	// interrupted has the unfinished hashes by path. Without them, a node that is too slow to hash a file within
+	// one deadline would start over forever.
+	interrupted map[string]partialDigest
 }
 
 // cachedDigest is the cached part of a program.
@@ -45,8 +51,15 @@ type cachedDigest struct {
 	proof           disk.Identity // the file's full identity; zero if its times were too recent to rely on
 }
 
+// partialDigest is the hash of the beginning of a file.
+type partialDigest struct {
+	hash   hash.Hash
+	length int64
+	proof  disk.Identity // as in cachedDigest
+}
+
 func newDigester() *digester {
-	return &digester{now: time.Now, current: map[disk.Identity]cachedDigest{}}
+	return &digester{now: time.Now, current: map[disk.Identity]cachedDigest{}, interrupted: map[string]partialDigest{}}
 }
 
 // beginPass makes the digester check each file's ctime again. It forgets the files that the last pass did not read.
@@ -85,19 +98,25 @@ func (d *digester) lookup(id disk.Identity) (cachedDigest, bool) {
 
 // hash reads a file, and caches its digest unless it has changed meanwhile.
 func (d *digester) hash(ctx context.Context, path string, before disk.Identity) (cachedDigest, error) {
-	settled := d.now().Sub(before.Changed()) > granularity(before.Changed())
-	content, info, err := digest(ctx, path)
+	proof := d.proofOf(before)
+	content, info, err := d.digest(ctx, path)
 	if err != nil {
 		return cachedDigest{}, err
 	}
 
-	if settled {
-		content.proof = before
-	}
+	content.proof = proof
 	if after, _ := disk.Identify(info); after == before {
 		d.remember(info, content)
 	}
 	return content, nil
+}
+
+// proofOf returns the identity if any further change of the file would alter it, and otherwise zero.
+func (d *digester) proofOf(id disk.Identity) disk.Identity {
+	if d.now().Sub(id.Changed()) > granularity(id.Changed()) {
+		return id
+	}
+	return disk.Identity{}
 }
 
 func (d *digester) remember(info fs.FileInfo, content cachedDigest) {
@@ -110,20 +129,51 @@ func (d *digester) remember(info fs.FileInfo, content cachedDigest) {
 }
 
 // digest hashes a file, and also returns its FileInfo from after the read.
-func digest(ctx context.Context, path string) (cachedDigest, fs.FileInfo, error) {
+func (d *digester) digest(ctx context.Context, path string) (cachedDigest, fs.FileInfo, error) {
 	f, err := os.Open(path)
 	if err != nil {
 		return cachedDigest{}, nil, err
 	}
 	defer func() { _ = f.Close() }() // read only
 
-	h := sha256.New()
-	if _, err := io.Copy(h, contextReader{ctx, f}); err != nil {
+	info, err := f.Stat()
+	if err != nil {
+		return cachedDigest{}, nil, err
+	}
+
+	partial := d.resume(path, info)
+	rest := io.NewSectionReader(f, partial.length, math.MaxInt64-partial.length)
+	length, err := io.Copy(partial.hash, contextReader{ctx, rest})
+	if err != nil {
+		partial.length += length
+		d.suspend(path, partial)
 		return cachedDigest{}, nil, fmt.Errorf("read %s: %w", path, err)
 	}
 
-	info, err := f.Stat()
-	return cachedDigest{digest: hex.EncodeToString(h.Sum(nil)), version: versionOf(f)}, info, err
+	info, err = f.Stat()
+	return cachedDigest{digest: hex.EncodeToString(partial.hash.Sum(nil)), version: versionOf(f)}, info, err
+}
+
+// resume takes the unfinished hash of a file if the file is provably the same, and otherwise starts a new one.
+func (d *digester) resume(path string, info fs.FileInfo) partialDigest {
+	d.mu.Lock()
+	defer d.mu.Unlock()
+
+	partial := d.interrupted[path]
+	delete(d.interrupted, path)
+
+	id, ok := disk.Identify(info)
+	if ok && partial.proof == id {
+		return partial
+	}
+	return partialDigest{hash: sha256.New(), proof: d.proofOf(id)}
+}
+
+func (d *digester) suspend(path string, partial partialDigest) {
+	d.mu.Lock()
+	defer d.mu.Unlock()
+
+	d.interrupted[path] = partial
 }
 
 // versionOf returns the version and revision that a Go program was built from, "" for other files.

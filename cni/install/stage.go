@@ -23,6 +23,10 @@ func (s *programs) stage(ctx context.Context, name string, want program, r recor
 		return staged, nil
 	}
 
+	// A copy that has begun is finished, or a node that is too slow for the deadline would start over forever.
+	if err := ctx.Err(); err != nil {
+		return "", err
+	}
 	source, err := os.Open(s.sourcePath(name))
 	if err != nil {
 		return "", err
@@ -30,7 +34,7 @@ func (s *programs) stage(ctx context.Context, name string, want program, r recor
 	defer func() { _ = source.Close() }() // read only
 
 	hash := sha256.New()
-	hashing := io.TeeReader(contextReader{ctx, source}, hash)
+	hashing := io.TeeReader(source, hash)
 	staged, err := disk.Stage(s.path(name), "."+name+tempMark+"*", hashing, executable)
 	if err != nil {
 		return "", err
