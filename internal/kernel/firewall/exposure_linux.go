@@ -127,17 +127,6 @@ func (t *sweep) enter(bases []baseChain, all []entrance, usual bool) []entrance 
 	return all
 }
 
-// memoizedIndex returns [linkIndex] with one lookup for each name.
-func memoizedIndex() func(string) uint32 {
-	known := map[string]uint32{}
-	return func(name string) uint32 {
-		if _, ok := known[name]; !ok {
-			known[name] = linkIndex(name)
-		}
-		return known[name]
-	}
-}
-
 // newSweepProbe returns the first packet of a connection whose source and destination port vary.
 func newSweepProbe(p Packet, protocol byte, indexOf func(string) uint32) *probe {
 	p.Peers, p.SrcPort = []netip.Addr{InternetAddress(p.Dst.Is4())}, clientPort
