@@ -12,6 +12,7 @@ import (
 	"github.com/cnikit/cnikit/internal/kernel/nat"
 	"github.com/cnikit/cnikit/internal/kernel/nft"
 	"github.com/cnikit/cnikit/overlay"
+	"github.com/cnikit/cnikit/overlay/internal/hostnet"
 )
 
 // refreshAdmission updates the parts of the admission that have changed. The caller holds f.forwardCheck.mu.
@@ -31,9 +32,9 @@ func (f *Backend) refreshAdmission(ctx context.Context, podCIDRs []netip.Prefix)
 
 	inside := f.insideLinks()
 	if !c.knowsLinks || !slices.Equal(podCIDRs, c.admission.PodCIDRs) || !slices.Equal(inside, c.inside) {
-		err := f.withRoutes(func(r *routes) error {
-			all, err := r.allLinks(ctx)
-			a.PodLinks, a.Uplinks, a.Addresses = f.sortLinks(all, a, inside, r.exitLinks(n))
+		err := hostnet.WithRoutes(f.netNS, func(r *hostnet.Routes) error {
+			all, err := r.Links(ctx)
+			a.PodLinks, a.Uplinks, a.Addresses = f.sortLinks(all, a, inside, exitLinks(r, n))
 			return err
 		})
 		if err != nil {
@@ -99,15 +100,15 @@ func (f *Backend) senders(self overlay.Peer, hasTunnel bool) (toPorts, toPods []
 }
 
 // exitLinks returns the links that lead to the internet and to other nodes.
-func (r *routes) exitLinks(n *nodes) []string {
-	all := []string{r.to(firewall.InternetAddress(true)).link, r.to(firewall.InternetAddress(false)).link}
-	return slices.Concat(all, r.linksTo(n.samples[tunnelPath]), r.linksTo(n.samples[directPath]))
+func exitLinks(r *hostnet.Routes, n *nodes) []string {
+	all := []string{r.To(firewall.InternetAddress(true)).Link, r.To(firewall.InternetAddress(false)).Link}
+	return slices.Concat(all, r.LinksTo(n.samples[tunnelPath]), r.LinksTo(n.samples[directPath]))
 }
 
 // sortLinks returns the patterns for the links of pods, the links of strangers, and the host's addresses. Unlike
 // [Backend.selectUplinks], it leaves a virtual link without an address to the pods, because an unknown plugin may have
 // created it. A bridge that pods share with the node's address is in both lists.
-func (f *Backend) sortLinks(all []link, a firewall.Admission, inside, exits []string) (
+func (f *Backend) sortLinks(all []hostnet.Link, a firewall.Admission, inside, exits []string) (
 	podLinks, uplinks []string, addresses []netip.Addr,
 ) {
 	bridges, hasPods := map[int]bool{}, map[int]bool{}
@@ -128,11 +129,11 @@ func (f *Backend) sortLinks(all []link, a firewall.Admission, inside, exits []st
 			continue
 		}
 
-		foreign := slices.DeleteFunc(slices.Clone(l.addrs), isOwnPod)
+		foreign := slices.DeleteFunc(slices.Clone(l.Addrs), isOwnPod)
 		addresses = append(addresses, foreign...)
 		isExit := slices.Contains(exits, l.Name)
 		leadsOut := !f.isPodAlias(l.Alias) && (isExit || len(foreign) > 0)
-		hasGateway := len(foreign) < len(l.addrs)
+		hasGateway := len(foreign) < len(l.Addrs)
 		servesPods := hasGateway && (!isExit || l.Kind == "bridge") // an uplink may have a tunnel address
 		isSpareNIC := l.Kind == "device" && l.Up && l.Master == 0
 		ofOnePod := l.Paired() || l.Kind == "tuntap" || f.isPodAlias(l.Alias)

@@ -7,6 +7,7 @@ import (
 
 	"github.com/cnikit/cnikit/internal/kernel/firewall"
 	"github.com/cnikit/cnikit/overlay"
+	"github.com/cnikit/cnikit/overlay/internal/hostnet"
 )
 
 // routedPodLink stands for the links of routed pods.
@@ -19,8 +20,8 @@ func NeedsBridge(c Config, bridge, tunnelLink string, podCIDRs []netip.Prefix) (
 	f := &Backend{netNS: c.NetNS, accepts: !c.SkipAcceptForward}
 	f.firewall.Skip = "cnikit_"
 
-	err = f.withRoutes(func(r *routes) error {
-		links, err := r.allLinks(context.Background()) //nolint:forbidigo // it only asks the context for a cache
+	err = hostnet.WithRoutes(f.netNS, func(r *hostnet.Routes) error {
+		links, err := r.Links(context.Background()) //nolint:forbidigo // it only asks the context for a cache
 		if err != nil {
 			return err
 		}
@@ -39,9 +40,9 @@ func NeedsBridge(c Config, bridge, tunnelLink string, podCIDRs []netip.Prefix) (
 }
 
 // nodeAddresses returns the first few addresses that the node may have in the family of a Pod CIDR, and its gateway.
-func nodeAddresses(links []link, cidr netip.Prefix) (all []netip.Addr) {
+func nodeAddresses(links []hostnet.Link, cidr netip.Prefix) (all []netip.Addr) {
 	for _, l := range links {
-		for _, addr := range l.addrs {
+		for _, addr := range l.Addrs {
 			if addr.Is4() == cidr.Addr().Is4() && len(all) < maxSamples {
 				all = append(all, addr)
 			}
@@ -51,7 +52,7 @@ func nodeAddresses(links []link, cidr netip.Prefix) (all []netip.Addr) {
 }
 
 // routedSamples returns the packets of all paths for a node with routed pods. Its peers have the next address.
-func routedSamples(r *routes, masquerade bool, tunnel string, cidr netip.Prefix, node netip.Addr) []firewall.Packet {
+func routedSamples(r *hostnet.Routes, masquerade bool, tunnel string, cidr netip.Prefix, node netip.Addr) []firewall.Packet {
 	self := overlay.Peer{Underlay: node, PodCIDRs: []netip.Prefix{cidr}}
 	tunneled, direct := self, self
 	tunneled.Underlay = node.Next()

@@ -4,6 +4,7 @@ import (
 	"context"
 
 	"github.com/cnikit/cnikit/internal/wait"
+	"github.com/cnikit/cnikit/overlay/internal/hostnet"
 )
 
 // lookForConntrack records that the host tracks connections, once it has an entry. A rule that reads an entry would
@@ -14,8 +15,8 @@ func (f *Backend) lookForConntrack() {
 	}
 
 	var found bool
-	_ = f.withRoutes(func(r *routes) error { // the targets report a namespace that cannot be read
-		found = r.hasConntrackEntries()
+	_ = hostnet.WithRoutes(f.netNS, func(r *hostnet.Routes) error { // the targets report a namespace that cannot be read
+		found = r.HasConntrackEntries()
 		return nil
 	})
 	if found {

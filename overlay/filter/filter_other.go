@@ -3,11 +3,10 @@
 package filter
 
 import (
-	"context"
 	"errors"
-	"net/netip"
 
 	"github.com/cnikit/cnikit/internal/kernel/nft"
+	"github.com/cnikit/cnikit/overlay/internal/hostnet"
 )
 
 // table cannot exist on this platform, where no [nft.Conn] can be opened.
@@ -43,25 +42,6 @@ func (t *table) Rewrite() error { return errors.ErrUnsupported }
 
 func (t *table) Try() error { return errors.ErrUnsupported }
 
-// routes cannot be read on this platform.
-type routes struct{}
-
-func (f *Backend) withRoutes(func(*routes) error) error { return errors.ErrUnsupported }
-
-func (r *routes) to(netip.Addr) exit { return exit{} }
-
-func (r *routes) isLocal(netip.Addr) bool { return false }
-
-func (r *routes) linkHas(string, netip.Addr) bool { return false }
-
-func (r *routes) outward(*nodes, linkTest) ([]route, int, error) {
+func outward(*hostnet.Routes, *nodes, linkTest) ([]route, int, error) {
 	return nil, 0, errors.ErrUnsupported
 }
-
-func (r *routes) allLinks(context.Context) ([]link, error) { return nil, errors.ErrUnsupported }
-
-func (r *routes) filtersBridge(string, bool) bool { return false }
-
-func (r *routes) hasStrictRPFilter(string) bool { return false }
-
-func (r *routes) hasConntrackEntries() bool { return false }

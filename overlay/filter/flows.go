@@ -12,6 +12,7 @@ import (
 	"github.com/cnikit/cnikit/internal/kernel/conntrack"
 	"github.com/cnikit/cnikit/internal/kernel/nft"
 	"github.com/cnikit/cnikit/internal/wait"
+	"github.com/cnikit/cnikit/overlay/internal/hostnet"
 )
 
 // flows schedules purges of the conntrack entries that contradict the rules. The kernel decides on a flow's NAT at its
@@ -139,8 +140,8 @@ func (f *Backend) lostAddresses(addrs []netip.Addr) (lost []netip.Addr) {
 		return nil
 	}
 
-	_ = f.withRoutes(func(r *routes) error { // the next tick tries again
-		lost = slices.DeleteFunc(slices.Clone(addrs), r.isLocal)
+	_ = hostnet.WithRoutes(f.netNS, func(r *hostnet.Routes) error { // the next tick tries again
+		lost = slices.DeleteFunc(slices.Clone(addrs), r.IsLocal)
 		return nil
 	})
 	return lost
@@ -148,8 +149,8 @@ func (f *Backend) lostAddresses(addrs []netip.Addr) (lost []netip.Addr) {
 
 // deleteOutdated removes the outdated entries, and returns the number of all entries.
 func (f *Backend) deleteOutdated(joined map[netip.Addr]bool, lost []netip.Addr) (count int, err error) {
-	err = f.withRoutes(func(r *routes) error {
-		c := flowCheck{nodes: f.cluster.nodes(), exempt: f.exempt, joined: joined, lost: lost, isLocal: r.isLocal}
+	err = hostnet.WithRoutes(f.netNS, func(r *hostnet.Routes) error {
+		c := flowCheck{nodes: f.cluster.nodes(), exempt: f.exempt, joined: joined, lost: lost, isLocal: r.IsLocal}
 		c.masquerades = !f.config.keepSources
 		c.encrypted = f.translates && f.config.encrypted
 		c.clients = f.clients()

@@ -12,6 +12,7 @@ import (
 
 	"github.com/cnikit/cnikit/internal/kernel/firewall"
 	"github.com/cnikit/cnikit/internal/wait"
+	"github.com/cnikit/cnikit/overlay/internal/hostnet"
 	"github.com/cnikit/cnikit/reconcile"
 )
 
@@ -46,7 +47,7 @@ type hostWatch struct {
 
 	mu                          sync.Mutex // orders the checks, and guards the rest
 	cache                       firewall.Cache
-	exits                       [2]exit // to the internet, at the last check of the routes
+	exits                       [2]hostnet.Exit // to the internet, at the last check of the routes
 	due, firewallDue, routesDue time.Time
 }
 
@@ -100,7 +101,7 @@ func (f *Backend) checkHost() bool {
 	if f.tracking == TrackAlways {
 		found.arriving, found.leaving = f.trackedBy, f.trackedBy
 	}
-	_ = f.withRoutes(func(r *routes) error { // the targets report a namespace that cannot be read
+	_ = hostnet.WithRoutes(f.netNS, func(r *hostnet.Routes) error { // the targets report a namespace that cannot be read
 		if f.tracking == TrackWhenNeeded && !now.Before(h.firewallDue) {
 			if needs, err := f.needsTracking(&h.cache, n, r); err == nil {
 				found.tunnelNeeds = needs
@@ -127,11 +128,11 @@ func (f *Backend) checkHost() bool {
 
 // unanswerableAddress returns the node's IPv4 address if remote pods cannot answer it: their replies bypass the tunnel,
 // and a strict rp_filter on the uplink drops them.
-func (f *Backend) unanswerableAddress(n *nodes, r *routes) netip.Addr {
+func (f *Backend) unanswerableAddress(n *nodes, r *hostnet.Routes) netip.Addr {
 	if f.translates || f.tunnel.device == "" {
 		return netip.Addr{}
 	}
-	if !slices.ContainsFunc(r.linksTo(n.samples[tunnelPath]), r.hasStrictRPFilter) {
+	if !slices.ContainsFunc(r.LinksTo(n.samples[tunnelPath]), r.HasStrictRPFilter) {
 		return netip.Addr{}
 	}
 	return n.self.Address(netip.IPv4Unspecified())
@@ -139,13 +140,13 @@ func (f *Backend) unanswerableAddress(n *nodes, r *routes) netip.Addr {
 
 // refreshSources returns the source routes. It reads all routes again after a pause that grows with their number, or at
 // once if the route to the internet has changed.
-func (h *hostWatch) refreshSources(n *nodes, r *routes, inside linkTest, before []sourceRoute) []sourceRoute {
-	exits := [2]exit{r.to(firewall.InternetAddress(true)), r.to(firewall.InternetAddress(false))} // IPv4, IPv6
+func (h *hostWatch) refreshSources(n *nodes, r *hostnet.Routes, inside linkTest, before []sourceRoute) []sourceRoute {
+	exits := [2]hostnet.Exit{r.To(firewall.InternetAddress(true)), r.To(firewall.InternetAddress(false))} // IPv4, IPv6
 	if exits == h.exits && time.Now().Before(h.routesDue) {
 		return before
 	}
 
-	all, count, err := r.outward(n, inside)
+	all, count, err := outward(r, n, inside)
 	h.exits = exits
 	h.routesDue = time.Now().Add(hostInterval + time.Duration(count)*restPerRoute)
 	if err != nil {
@@ -158,8 +159,8 @@ func (h *hostWatch) refreshSources(n *nodes, r *routes, inside linkTest, before 
 const clientPort = 40000
 
 // tunnelPackets returns the tracked packets of the tunnel from and to all peers.
-func (f *Backend) tunnelPackets(n *nodes, r *routes) (arriving, leaving firewall.Packet) {
-	t, link := f.config.tunnel, r.linkTo(n.samples[tunnelPath])
+func (f *Backend) tunnelPackets(n *nodes, r *hostnet.Routes) (arriving, leaving firewall.Packet) {
+	t, link := f.config.tunnel, r.LinkTo(n.samples[tunnelPath])
 	arriving = firewall.Packet{Peers: n.tunneled, UDP: true, DstPort: uint16(t.Port), Protocol: byte(t.Protocol)}
 	if t.VNI != 0 { // source port and content of other tunnels are unknown
 		arriving.SrcPort = clientPort
@@ -189,7 +190,7 @@ func untracked(p firewall.Packet) firewall.Packet {
 }
 
 // needsTracking evaluates the host's rules for the packets of the tunnel.
-func (f *Backend) needsTracking(cache *firewall.Cache, n *nodes, r *routes) (tunnelNeeds, error) {
+func (f *Backend) needsTracking(cache *firewall.Cache, n *nodes, r *hostnet.Routes) (tunnelNeeds, error) {
 	if len(n.tunneled) == 0 || !f.tunnel.known() {
 		return tunnelNeeds{}, nil
 	}
@@ -223,13 +224,13 @@ func statefulReason(tracked, untracked firewall.Result) string {
 // requiredNAT names the chain whose NAT the packets to the peers need, or returns "".
 // A catch-all masquerade rule must not apply if the link has the node's address: the peers' source filter would drop
 // packets from another address.
-func (f *Backend) requiredNAT(result firewall.Result, n *nodes, r *routes, link string) (chain, reason string) {
+func (f *Backend) requiredNAT(result firewall.Result, n *nodes, r *hostnet.Routes, link string) (chain, reason string) {
 	switch {
 	case result.DNAT != "":
 		return result.DNAT, result.DNAT + " translates the destination"
 	case result.SNAT == "":
 		return "", ""
-	case f.config.admitAll, link != "" && !r.linkHas(link, n.self.Underlay):
+	case f.config.admitAll, link != "" && !r.LinkHas(link, n.self.Underlay):
 		return result.SNAT, result.SNAT + " translates the source"
 	}
 	return "", ""

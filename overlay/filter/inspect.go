@@ -108,14 +108,14 @@ func (f *Backend) Obstacles(podLink, tunnelLink string) ([]Obstacle, error) {
 		return slices.Clone(i.found), nil
 	}
 
-	err := f.withRoutes(func(r *routes) error {
+	err := hostnet.WithRoutes(f.netNS, func(r *hostnet.Routes) error {
 		all := paths{
 			nodes: n, routes: r, pods: podLink, tunnel: tunnelLink, masquerade: !f.config.keepSources,
 			hostPorts: nat.HasHostPorts(), tunnelAddresses: f.translatable, translated: f.translates,
 		}
 		all.tunnel = cmp.Or(all.tunnel, f.tunnel.device)
 		if all.tunnel == "" && !f.tunnel.known() && f.Overhead() == 0 {
-			all.tunnel = r.linkTo(n.samples[tunnelPath])
+			all.tunnel = r.LinkTo(n.samples[tunnelPath])
 		}
 		for _, cidr := range n.self.PodCIDRs {
 			all.addFamily(cidr)
@@ -322,7 +322,7 @@ func enumerate(parts []string) string {
 // paths collects sample packets for the paths that pod traffic takes.
 type paths struct {
 	*nodes
-	routes                *routes
+	routes                *hostnet.Routes
 	pods, tunnel          string // interfaces
 	masquerade, hostPorts bool
 	tunnelAddresses       bool // nodes send into the tunnel from an address of their Pod CIDR
@@ -359,7 +359,7 @@ func (p *paths) addFamily(own netip.Prefix) {
 	p.addPeers(own, p.tunnel, p.samples[tunnelPath])
 	p.addDirectPeers(own)
 
-	if routed := strings.HasPrefix(p.pods, "veth"); routed || p.routes.filtersBridge(p.pods, pod.Is4()) {
+	if routed := strings.HasPrefix(p.pods, "veth"); routed || p.routes.FiltersBridge(p.pods, pod.Is4()) {
 		p.addUnnamedPort("between the pods of this node",
 			firewall.Packet{In: p.pods, Out: p.pods, Src: pod, Dst: pod.Next(), Bridged: !routed})
 	}
@@ -416,7 +416,7 @@ func (p *paths) addDirectPeers(own netip.Prefix) {
 	p.addPeers(own, p.tunnel, tunneled)
 
 	first := len(p.packets)
-	p.addPeers(own, p.routes.linkTo(direct), direct)
+	p.addPeers(own, p.routes.LinkTo(direct), direct)
 	for i := first; i < len(p.packets); i++ {
 		p.direct = append(p.direct, i)
 	}
@@ -456,7 +456,7 @@ func (p *paths) addPeers(own netip.Prefix, link string, peers []overlay.Peer) {
 		p.add(fromBoundSockets, fromHosts)
 	}
 
-	for _, source := range []netip.Addr{p.routes.to(pods[0]).source, p.self.Address(pod)} {
+	for _, source := range []netip.Addr{p.routes.To(pods[0]).Source, p.self.Address(pod)} {
 		if source.IsValid() {
 			call := firewall.Packet{Path: firewall.Output, Out: link, Src: source, Peers: pods}
 			p.add(toRemotePods, call)
@@ -473,7 +473,7 @@ func (p *paths) outside(pod netip.Addr) (netip.Addr, string) {
 		if !addr.IsValid() {
 			continue
 		}
-		if link := p.routes.to(addr).link; link != "" {
+		if link := p.routes.To(addr).Link; link != "" {
 			return addr, link
 		}
 	}

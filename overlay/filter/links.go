@@ -13,13 +13,8 @@ import (
 	"github.com/cnikit/cnikit/internal/kernel/nl"
 	"github.com/cnikit/cnikit/internal/wait"
 	"github.com/cnikit/cnikit/overlay"
+	"github.com/cnikit/cnikit/overlay/internal/hostnet"
 )
-
-// A link is an interface of the host.
-type link struct {
-	netif.Link
-	addrs []netip.Addr // of global scope
-}
 
 // uplinks has the names of the links that do not lead to pods. The rules treat every other link as a pod's link, so
 // they also cover a pod that is newer than the last update.
@@ -41,7 +36,7 @@ func (f *Backend) leadsToPods(name, alias string) bool {
 
 // selectUplinks returns the names of the links on which packets of other nodes may arrive, sorted. The usual one
 // has the address of the node, unless that link does not receive packets.
-func (f *Backend) selectUplinks(all []link, self *overlay.Peer) (names []string, usual string) {
+func (f *Backend) selectUplinks(all []hostnet.Link, self *overlay.Peer) (names []string, usual string) {
 	bridges := map[int]bool{}
 	hasPorts, hasPods := map[int]bool{}, map[int]bool{} // by the master's ifindex
 	for _, l := range all {
@@ -53,17 +48,17 @@ func (f *Backend) selectUplinks(all []link, self *overlay.Peer) (names []string,
 	isOwnPod := func(addr netip.Addr) bool {
 		return slices.ContainsFunc(self.PodCIDRs, func(cidr netip.Prefix) bool { return cidr.Contains(addr) })
 	}
-	isUplink := func(l link) bool {
+	isUplink := func(l hostnet.Link) bool {
 		switch {
 		case f.leadsToPods(l.Name, l.Alias), bridges[l.Master]: // the rules see the bridge in place of its port
 			return false
 		case l.Kind == "ifb": // it returns packets to their link, and each pod with a bandwidth limit has one
 			return false
-		case l.Kind == "device", slices.Contains(l.addrs, self.Underlay):
+		case l.Kind == "device", slices.Contains(l.Addrs, self.Underlay):
 			return true
-		case hasPods[l.Index], slices.ContainsFunc(l.addrs, isOwnPod):
+		case hasPods[l.Index], slices.ContainsFunc(l.Addrs, isOwnPod):
 			return false
-		case len(l.addrs) > 0:
+		case len(l.Addrs) > 0:
 			return true
 		case l.Kind == "bridge": // a plugin may just have created it
 			return hasPorts[l.Index]
@@ -78,7 +73,7 @@ func (f *Backend) selectUplinks(all []link, self *overlay.Peer) (names []string,
 			continue
 		}
 		names = append(names, l.Name)
-		if slices.Contains(l.addrs, self.Underlay) && l.Name != "lo" && l.Kind != "dummy" {
+		if slices.Contains(l.Addrs, self.Underlay) && l.Name != "lo" && l.Kind != "dummy" {
 			usual = l.Name
 		}
 	}
@@ -96,8 +91,8 @@ func (f *Backend) updateUplinks(ctx context.Context) error {
 		return nil
 	}
 
-	return f.withRoutes(func(r *routes) error {
-		all, err := r.allLinks(ctx)
+	return hostnet.WithRoutes(f.netNS, func(r *hostnet.Routes) error {
+		all, err := r.Links(ctx)
 		if err != nil {
 			return err
 		}

@@ -8,6 +8,7 @@ import (
 	"github.com/cnikit/cnikit/internal/codes"
 	"github.com/cnikit/cnikit/internal/kernel/firewall"
 	"github.com/cnikit/cnikit/overlay"
+	"github.com/cnikit/cnikit/overlay/internal/hostnet"
 	"github.com/cnikit/cnikit/reconcile"
 )
 
@@ -24,7 +25,7 @@ func portTaken(by string, port uint16) Obstacle {
 
 // portPackets returns a pair of packets for each tunnel port that a chain can redirect, which needs conntrack: a
 // tunnel packet, and the same packet to another port.
-func (f *Backend) portPackets(n *nodes, r *routes) (pairs []firewall.Packet) {
+func (f *Backend) portPackets(n *nodes, r *hostnet.Routes) (pairs []firewall.Packet) {
 	in, _ := f.tunnelPackets(n, r)
 	if len(in.Peers) > 0 && in.DstPort != 0 && f.tunnel.known() && f.host.facts().arriving != "" {
 		pairs = append(pairs, translatable(in, in.DstPort), translatable(in, clientPort+1))

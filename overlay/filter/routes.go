@@ -5,36 +5,10 @@ import (
 	"maps"
 	"net/netip"
 	"slices"
-
-	"github.com/cnikit/cnikit/overlay"
 )
-
-// An exit is the link and source address that the node uses to reach an address. It is zero without a route.
-type exit struct {
-	link   string
-	source netip.Addr
-}
 
 // A linkTest selects links by their name and their alias.
 type linkTest func(name, alias string) bool
-
-// linksTo returns each interface that leads to one of these peers. "" stands for a peer without a route.
-func (r *routes) linksTo(peers []overlay.Peer) (links []string) {
-	for _, p := range peers {
-		if link := r.to(p.Underlay).link; !slices.Contains(links, link) {
-			links = append(links, link)
-		}
-	}
-	return links
-}
-
-// linkTo returns the interface that leads to all these peers, or "".
-func (r *routes) linkTo(peers []overlay.Peer) string {
-	if links := r.linksTo(peers); len(links) == 1 {
-		return links[0]
-	}
-	return ""
-}
 
 // A route is a next hop of the main table. Its Source is valid only if masquerading would select another address.
 type route struct {

@@ -48,3 +48,23 @@ func (Entries) Neighbors() batch.Store[IP, Neighbor] {
 func (Entries) FDB() batch.Store[FDBKey, FDBEntry] {
 	return batch.Failing[FDBKey, FDBEntry](errors.ErrUnsupported)
 }
+
+// Routes cannot be read on this platform. The Linux file documents the methods.
+type Routes struct{}
+
+// WithRoutes is not supported on this platform.
+func WithRoutes(string, func(*Routes) error) error { return errors.ErrUnsupported }
+
+func (*Routes) Links(context.Context) ([]Link, error) { return nil, errors.ErrUnsupported }
+
+func (*Routes) To(netip.Addr) Exit { return Exit{} }
+
+func (*Routes) IsLocal(netip.Addr) bool { return false }
+
+func (*Routes) LinkHas(string, netip.Addr) bool { return false }
+
+func (*Routes) FiltersBridge(string, bool) bool { return false }
+
+func (*Routes) HasStrictRPFilter(string) bool { return false }
+
+func (*Routes) HasConntrackEntries() bool { return false }
