@@ -2,12 +2,14 @@ package filter
 
 import (
 	"cmp"
+	"maps"
 	"net/netip"
 	"slices"
 	"strings"
 	"sync"
 
 	"github.com/cnikit/cnikit/overlay"
+	"github.com/cnikit/cnikit/overlay/internal/hostfirewall"
 )
 
 // cluster tracks the nodes for the work that happens outside reconcile rounds.
@@ -22,14 +24,8 @@ type cluster struct {
 
 // nodes is an immutable snapshot of the cluster.
 type nodes struct {
-	self     overlay.Peer
-	tunneled []netip.Addr   // the addresses of the peers behind the tunnel, sorted
-	inSite   []netip.Addr   // the subset of tunneled that is in this node's site, and so reached at private IPs
+	hostfirewall.Nodes
 	podCIDRs []netip.Prefix // of all nodes, sorted
-
-	// samples has a few peers for each path. The checks of the host's routes and firewall use them in place of all
-	// peers, so that they stay cheap in a large cluster.
-	samples [2][]overlay.Peer
 }
 
 // A path is the way in which pod traffic reaches a peer. These constants index the arrays that are split by path.
@@ -38,10 +34,8 @@ const (
 	directPath = 1
 )
 
-const (
-	maxSamples = 8  // peers of each path that stand for all
-	maxAmended = 64 // peers in a change, above which sorting again is cheaper
-)
+// maxAmended is the number of peers in a change above which sorting again is cheaper.
+const maxAmended = 64
 
 func (c *cluster) replace(self overlay.Peer, peers []overlay.Peer) {
 	c.mu.Lock()
@@ -124,19 +118,35 @@ func (c *cluster) nodes() *nodes {
 		c.sorted = sortPeers(*c.self, c.peers)
 	}
 
-	n := &nodes{self: *c.self, tunneled: slices.Clone(c.sorted.tunneled), podCIDRs: slices.Clone(c.sorted.podCIDRs)}
-	n.inSite = slices.Clone(c.sorted.inSite)
+	c.snapshot = &nodes{podCIDRs: slices.Clone(c.sorted.podCIDRs), Nodes: hostfirewall.Nodes{
+		Self: *c.self, Tunneled: slices.Clone(c.sorted.tunneled), InSite: slices.Clone(c.sorted.inSite),
+		TunnelSamples: c.samples(tunnelPath), DirectSamples: c.samples(directPath),
+	}}
+	return c.snapshot
+}
 
-	// Spread the samples evenly over each path's sorted peer names.
-	for path, all := range c.sorted.names {
-		count := min(len(all), maxSamples)
-		for i := range count {
-			n.samples[path] = append(n.samples[path], c.peers[all[i*len(all)/count]])
-		}
+// samples returns a few peers of a path, spread evenly over their sorted names.
+func (c *cluster) samples(path int) (some []overlay.Peer) {
+	all := c.sorted.names[path]
+	count := min(len(all), hostfirewall.MaxSamples)
+	for i := range count {
+		some = append(some, c.peers[all[i*len(all)/count]])
 	}
+	return some
+}
 
-	c.snapshot = n
-	return n
+// forFirewall returns the firewall's part of [cluster.nodes].
+func (c *cluster) forFirewall() *hostfirewall.Nodes {
+	if n := c.nodes(); n != nil {
+		return &n.Nodes
+	}
+	return nil
+}
+
+func (c *cluster) allPeers() []overlay.Peer {
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	return slices.Collect(maps.Values(c.peers))
 }
 
 // sortedPeers has the lists from which [nodes] are made. Sorting 5,000 peers would cost more than all other work for

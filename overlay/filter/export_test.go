@@ -3,17 +3,12 @@ package filter
 import (
 	"context"
 	"net/netip"
-	"time"
 
 	"github.com/cnikit/cnikit/internal/kernel/nft"
 )
 
 // ExpireObstacles makes the next call of Obstacles read the firewall again.
-func (f *Backend) ExpireObstacles() {
-	f.inspector.mu.Lock()
-	defer f.inspector.mu.Unlock()
-	f.inspector.due = time.Time{}
-}
+func (f *Backend) ExpireObstacles() { f.inspector.Expire() }
 
 // WriteClients changes only the clients of a stopped backend, and reports when that makes a removal of flows due.
 func (f *Backend) WriteClients(ctx context.Context, clients ...netip.Prefix) (atOnce, afterRest bool, err error) {
@@ -38,7 +33,7 @@ func (f *Backend) RemovalPending() bool {
 
 // OpenedChains describes the chains whose drop policy our rules override.
 func (f *Backend) OpenedChains() (chains []string) {
-	for _, o := range f.openings() {
+	for _, o := range f.forwarding.Openings() {
 		chains = append(chains, o.Chain)
 	}
 	return chains

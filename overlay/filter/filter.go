@@ -13,15 +13,12 @@ import (
 	"sync/atomic"
 	"time"
 
-	"github.com/cnikit/cnikit/internal/kernel/firewall"
-	"github.com/cnikit/cnikit/internal/kernel/nat"
-	"github.com/cnikit/cnikit/internal/kernel/netns"
 	"github.com/cnikit/cnikit/internal/kernel/nft"
-	"github.com/cnikit/cnikit/internal/kernel/nl"
 	"github.com/cnikit/cnikit/internal/names"
 	"github.com/cnikit/cnikit/internal/opaque"
 	"github.com/cnikit/cnikit/internal/wait"
 	"github.com/cnikit/cnikit/overlay"
+	"github.com/cnikit/cnikit/overlay/internal/hostfirewall"
 	"github.com/cnikit/cnikit/overlay/internal/hostnet"
 	"github.com/cnikit/cnikit/overlay/internal/tunnels"
 	"github.com/cnikit/cnikit/reconcile"
@@ -118,18 +115,16 @@ type Backend struct {
 	tunnels *tunnels.Set
 	members opaque.Table[member, struct{}]
 	rules   opaque.Table[string, layout]
-	forward opaque.Table[string, forwardState]
 
-	tracking     Tracking
-	trackedBy    string // the reason for TrackAlways
-	accepts      bool   // not Config.SkipAcceptForward
-	cluster      cluster
-	firewall     firewall.Firewall
-	host         hostWatch
-	forwardCheck forwardCheck
-	inspector    inspector
-	flows        flows
-	lacksFIB     func() bool // runs once, because a trial delays the commits of other programs
+	tracking   Tracking
+	trackedBy  string // the reason for TrackAlways
+	accepts    bool   // not Config.SkipAcceptForward
+	cluster    cluster
+	host       hostWatch
+	forwarding *hostfirewall.Forwarding
+	inspector  *hostfirewall.Inspector
+	flows      flows
+	lacksFIB   func() bool // runs once, because a trial delays the commits of other programs
 
 	podRanges    []netip.Prefix // of the backend's description
 	hasConntrack atomic.Bool    // the host tracks connections; see [Backend.lookForConntrack]
@@ -139,7 +134,6 @@ type Backend struct {
 	clientsOf      func(netip.Addr) [][2]netip.Addr // Config.Clients
 	limitedClients atomic.Pointer[[]nft.Range]      // the last result of clientsOf
 
-	view   atomic.Pointer[nl.View]      // from Watch's context
 	self   atomic.Pointer[overlay.Peer] // this node as last seen; nil before the first topology
 	blocks atomic.Pointer[blocks]       // nil before the first topology
 	mu     sync.Mutex                   // orders the changes of rules
@@ -197,7 +191,7 @@ func New(b overlay.Backend, c Config) (*Backend, error) {
 	f.lacksFIB = sync.OnceValue(lacksFIB)
 	f.tracking, f.trackedBy = t.tracking(c.Tracking)
 	f.accepts = !c.SkipAcceptForward
-	f.firewall.Skip, f.firewall.Except = "cnikit_", nat.PortsTable
+	f.forwarding, f.inspector = hostfirewall.New(f.network(c))
 	f.flows = flows{woken: make(chan struct{}, 1), joined: map[netip.Addr]bool{}}
 	f.tunnels = tunnels.NewSet(tunnels.ID{Port: t.Port, VNI: t.VNI}, 2*c.Linger)
 
@@ -219,9 +213,6 @@ func New(b overlay.Backend, c Config) (*Backend, error) {
 			}
 			return table + " as configured, with the uplinks " + strings.Join(l.uplinks, ", ")
 		},
-	})
-	f.forward = reconcile.NewTable("filter forward", forward{f}, reconcile.TableOptions[string, forwardState]{
-		Equal: forwardState.equal, Expected: isUntouched, Format: formatForward,
 	})
 	return f, nil
 }
@@ -249,7 +240,7 @@ func exemptMembers(prefixes []netip.Prefix) (members []member) {
 
 // Targets returns the targets of the backend and of the rules.
 func (f *Backend) Targets() []reconcile.Target {
-	return append([]reconcile.Target{f.members, f.rules, f.forward}, f.Backend.Targets()...)
+	return append([]reconcile.Target{f.members, f.rules, f.forwarding.Target()}, f.Backend.Targets()...)
 }
 
 // SetTopology implements [overlay.Backend].
@@ -295,7 +286,7 @@ func (f *Backend) setNodes(t overlay.Topology) {
 
 	f.cluster.replace(*self, t.Peers)
 	f.members.Replace(want)
-	f.forward.Replace(map[string]forwardState{forwardKey: f.desiredForward()})
+	f.forwarding.Update()
 	f.blocks.Store(&usual)
 	f.tunnels.Replace(*self, t.Peers)
 	f.wantRules()
@@ -393,12 +384,10 @@ func (f *Backend) ChangePeers(c overlay.Change) error {
 
 // Watch implements [overlay.Backend].
 func (f *Backend) Watch(ctx context.Context, trigger func(...reconcile.Target)) error {
-	f.view.Store(nl.ViewOf(ctx))
-
 	loops := []func(context.Context) error{
 		func(ctx context.Context) error { return f.Backend.Watch(ctx, trigger) },
 		func(ctx context.Context) error {
-			return f.keeper.Watch(ctx, func() { trigger(f.members, f.rules, f.forward) })
+			return f.keeper.Watch(ctx, func() { trigger(f.members, f.rules, f.forwarding.Target()) })
 		},
 		func(ctx context.Context) error { return f.pollHost(ctx, trigger) },
 		func(ctx context.Context) error {
@@ -425,11 +414,8 @@ func (f *Backend) Cleanup(ctx context.Context) error {
 	if err := f.Backend.Cleanup(ctx); err != nil {
 		return err
 	}
-	return errors.Join(f.keeper.Do((*nft.Conn).Remove), f.writeForwardRules(ctx, nil))
+	return errors.Join(f.keeper.Do((*nft.Conn).Remove), f.forwarding.Remove(ctx))
 }
-
-// inNetNS runs a function in the network namespace of the rules.
-func (f *Backend) inNetNS(do func() error) error { return netns.Within(f.netNS, do) }
 
 // open runs a function with the table, whose rules also cover other tunnels and their devices.
 func (f *Backend) open(l layout, do func(*table) error) error {
@@ -445,8 +431,8 @@ func (f *Backend) open(l layout, do func(*table) error) error {
 
 	host := f.host.facts()
 	c.sources, c.masqueradedNode = host.sources, host.masqueradedNode
-	c.trackInput, c.trackOutput = host.arriving != "", host.leaving != ""
-	c.anyAddress = host.translated
+	c.trackInput, c.trackOutput = host.Arriving != "", host.Leaving != ""
+	c.anyAddress = host.Translated
 
 	for _, id := range l.others {
 		if id.VNI == 0 {

@@ -211,7 +211,7 @@ func (c flowCheck) mistranslated(flow conntrack.Flow) bool {
 	from, seenAs := flow.Orig.Src.Addr(), flow.Reply.Dst.Addr()
 	cidr, toPod := c.podCIDR(flow.Reply.Src.Addr())
 	switch {
-	case !toPod || slices.Contains(c.self.PodCIDRs, cidr):
+	case !toPod || slices.Contains(c.Self.PodCIDRs, cidr):
 		return false
 	case seenAs == from:
 		return c.encrypted

@@ -3,7 +3,6 @@ package filter
 import (
 	"cmp"
 	"context"
-	"encoding/binary"
 	"net/netip"
 	"slices"
 	"sync"
@@ -12,22 +11,17 @@ import (
 
 	"github.com/cnikit/cnikit/internal/kernel/firewall"
 	"github.com/cnikit/cnikit/internal/wait"
+	"github.com/cnikit/cnikit/overlay/internal/hostfirewall"
 	"github.com/cnikit/cnikit/overlay/internal/hostnet"
 	"github.com/cnikit/cnikit/reconcile"
 )
 
 // hostFacts are the properties of the host that the rules depend on.
 type hostFacts struct {
-	tunnelNeeds
+	hostfirewall.TunnelNeeds
 	sources         []sourceRoute
 	masqueradedNode netip.Addr // see tableConfig
 	revision        int        // counts the changes after the first check
-}
-
-// tunnelNeeds says what the host's own rules do with tunnel packets.
-type tunnelNeeds struct {
-	arriving, leaving string // why tunnel packets in that direction are tracked; "": they are not
-	translated        bool   // a DNAT rule applies to those for other nodes
 }
 
 // sourceAddresses returns the addresses that the rules name as sources.
@@ -73,7 +67,7 @@ func (f *Backend) pollHost(ctx context.Context, trigger func(...reconcile.Target
 	if !f.accepts {
 		return poll(ctx)
 	}
-	return wait.Together(ctx, poll, func(ctx context.Context) error { return f.watchForward(ctx, trigger) })
+	return wait.Together(ctx, poll, func(ctx context.Context) error { return f.forwarding.Watch(ctx, trigger) })
 }
 
 // firstHostCheck reads the facts before the first rules are written, so that a restart does not change the rules.
@@ -99,12 +93,12 @@ func (f *Backend) checkHost() bool {
 	before := h.facts()
 	found := before
 	if f.tracking == TrackAlways {
-		found.arriving, found.leaving = f.trackedBy, f.trackedBy
+		found.Arriving, found.Leaving = f.trackedBy, f.trackedBy
 	}
 	_ = hostnet.WithRoutes(f.netNS, func(r *hostnet.Routes) error { // the targets report a namespace that cannot be read
 		if f.tracking == TrackWhenNeeded && !now.Before(h.firewallDue) {
-			if needs, err := f.needsTracking(&h.cache, n, r); err == nil {
-				found.tunnelNeeds = needs
+			if needs, err := f.inspector.TunnelNeeds(&h.cache, &n.Nodes, r); err == nil {
+				found.TunnelNeeds = needs
 			}
 			h.firewallDue = now.Add(h.cache.Rest)
 		}
@@ -115,9 +109,9 @@ func (f *Backend) checkHost() bool {
 		return nil
 	})
 
-	sameTracking := (found.arriving == "") == (before.arriving == "") && (found.leaving == "") == (before.leaving == "")
+	sameTracking := (found.Arriving == "") == (before.Arriving == "") && (found.Leaving == "") == (before.Leaving == "")
 	sameSources := slices.Equal(found.sources, before.sources) && found.masqueradedNode == before.masqueradedNode
-	same := sameTracking && sameSources && found.translated == before.translated
+	same := sameTracking && sameSources && found.Translated == before.Translated
 	changed := !same && h.current.Load() != nil
 	if changed {
 		found.revision++
@@ -132,10 +126,10 @@ func (f *Backend) unanswerableAddress(n *nodes, r *hostnet.Routes) netip.Addr {
 	if f.translates || f.tunnel.device == "" {
 		return netip.Addr{}
 	}
-	if !slices.ContainsFunc(r.LinksTo(n.samples[tunnelPath]), r.HasStrictRPFilter) {
+	if !slices.ContainsFunc(r.LinksTo(n.TunnelSamples), r.HasStrictRPFilter) {
 		return netip.Addr{}
 	}
-	return n.self.Address(netip.IPv4Unspecified())
+	return n.Self.Address(netip.IPv4Unspecified())
 }
 
 // refreshSources returns the source routes. It reads all routes again after a pause that grows with their number, or at
@@ -153,85 +147,4 @@ func (h *hostWatch) refreshSources(n *nodes, r *hostnet.Routes, inside linkTest,
 		return before
 	}
 	return sourceRoutes(all)
-}
-
-// clientPort stands for the ephemeral ports.
-const clientPort = 40000
-
-// tunnelPackets returns the tracked packets of the tunnel from and to all peers.
-func (f *Backend) tunnelPackets(n *nodes, r *hostnet.Routes) (arriving, leaving firewall.Packet) {
-	t, link := f.config.tunnel, r.LinkTo(n.samples[tunnelPath])
-	arriving = firewall.Packet{Peers: n.tunneled, UDP: true, DstPort: uint16(t.Port), Protocol: byte(t.Protocol)}
-	if t.VNI != 0 { // source port and content of other tunnels are unknown
-		arriving.SrcPort = clientPort
-		// This is the VXLAN header, in which flag 8 marks the VNI as valid.
-		arriving.Data = binary.BigEndian.AppendUint32([]byte{8, 0, 0, 0}, uint32(t.VNI)<<8)
-	}
-
-	leaving = arriving
-	arriving.Path = firewall.Input
-	arriving.In, arriving.Dst = link, n.self.Underlay
-	leaving.Path = firewall.Output
-	leaving.Out, leaving.Src = link, n.self.Underlay
-	leaving.FollowNAT = true
-
-	switch dialsOut := n.self.Private && !n.self.Public.IsValid(); {
-	case dialsOut && len(n.inSite) > 0: // only these can dial this node
-		arriving.Peers = n.inSite
-	case dialsOut:
-		arriving.Reply = true
-	}
-	return arriving, leaving
-}
-
-func untracked(p firewall.Packet) firewall.Packet {
-	p.Untracked, p.FollowNAT = true, false
-	return p
-}
-
-// needsTracking evaluates the host's rules for the packets of the tunnel.
-func (f *Backend) needsTracking(cache *firewall.Cache, n *nodes, r *hostnet.Routes) (tunnelNeeds, error) {
-	if len(n.tunneled) == 0 || !f.tunnel.known() {
-		return tunnelNeeds{}, nil
-	}
-
-	in, out := f.tunnelPackets(n, r)
-	results, err := f.firewall.Evaluate(cache, []firewall.Packet{in, untracked(in), out, untracked(out)})
-	if err != nil {
-		return tunnelNeeds{}, err
-	}
-
-	// The results are in the order of the packets: in, in untracked, out and out untracked.
-	_, translated := f.requiredNAT(results[2], n, r, out.Out)
-	return tunnelNeeds{
-		arriving:   statefulReason(results[0], results[1]),
-		leaving:    cmp.Or(translated, statefulReason(results[2], results[3])),
-		translated: results[2].DNAT != "",
-	}, nil
-}
-
-// statefulReason returns why a tracked packet is more likely to pass than an untracked one, or "".
-func statefulReason(tracked, untracked firewall.Result) string {
-	switch {
-	case !tracked.Safer(untracked):
-		return ""
-	case len(untracked.Blocks) > 0:
-		return untracked.Blocks[0].By + " drops untracked packets"
-	}
-	return "the firewall may drop untracked packets"
-}
-
-// requiredNAT names the chain whose NAT the packets to the peers need, or returns "".
-// A catch-all masquerade rule must not apply if the link has the node's address: the peers' source filter would drop
-// packets from another address.
-func (f *Backend) requiredNAT(result firewall.Result, n *nodes, r *hostnet.Routes, link string) (chain, reason string) {
-	switch {
-	case result.DNAT != "":
-		return result.DNAT, result.DNAT + " translates the destination"
-	case result.SNAT == "":
-		return "", ""
-	case f.config.admitAll, link != "" && !r.LinkHas(link, n.self.Underlay):
-		return result.SNAT, result.SNAT + " translates the source"
-	}
-	return "", ""
 }

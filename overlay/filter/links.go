@@ -3,15 +3,10 @@ package filter
 import (
 	"cmp"
 	"context"
-	"errors"
-	"fmt"
 	"net/netip"
 	"slices"
-	"time"
 
 	"github.com/cnikit/cnikit/cni/netif"
-	"github.com/cnikit/cnikit/internal/kernel/nl"
-	"github.com/cnikit/cnikit/internal/wait"
 	"github.com/cnikit/cnikit/overlay"
 	"github.com/cnikit/cnikit/overlay/internal/hostnet"
 )
@@ -108,30 +103,17 @@ func (f *Backend) updateUplinks(ctx context.Context) error {
 
 // watchLinks updates the uplinks after each change of a link or an address, until ctx ends.
 func (f *Backend) watchLinks(ctx context.Context) error {
-	return f.afterLinkChanges(ctx, func() error { return f.updateUplinks(ctx) })
+	return hostnet.AfterLinkChanges(ctx, f.netNS, func() error { return f.updateUplinks(ctx) })
 }
 
-// afterLinkChanges calls update until it succeeds, after each change of a link or an address, until ctx ends.
-func (f *Backend) afterLinkChanges(ctx context.Context, update func() error) error {
-	err := f.inNetNS(func() error {
-		return nl.Watch(ctx, nil, []nl.EventKind{nl.LinkEvent, nl.AddrEvent}, func(events []nl.Event) {
-			if nl.OnlyPortStates(events) {
-				return
-			}
-
-			began := time.Now()
-			for update() != nil && wait.Sleep(ctx, tick) {
-				began = time.Now()
-			}
-			wait.Sleep(ctx, min(20*time.Since(began), tick)) // pods that come and go cause many events
-		})
-	})
-	if errors.Is(err, errors.ErrUnsupported) { // another platform, which the engine reports
-		<-ctx.Done()
-		return nil
+// insideLinks returns the links besides the tunnel that lead to pods, whether or not they exist. While the port or the
+// VNI changes, the former device needs its rules before it is renamed.
+func (f *Backend) insideLinks() []string {
+	all := slices.DeleteFunc(slices.Clone(f.config.inside), func(name string) bool { return name == f.tunnel.device })
+	for _, id := range f.tunnels.Others() {
+		if id.VNI != 0 {
+			all = append(all, id.Device())
+		}
 	}
-	if err != nil {
-		return fmt.Errorf("watch links: %w", err)
-	}
-	return nil
+	return all
 }

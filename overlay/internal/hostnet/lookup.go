@@ -1,9 +1,16 @@
 package hostnet
 
 import (
+	"context"
+	"errors"
+	"fmt"
 	"net/netip"
 	"slices"
+	"time"
 
+	"github.com/cnikit/cnikit/internal/kernel/netns"
+	"github.com/cnikit/cnikit/internal/kernel/nl"
+	"github.com/cnikit/cnikit/internal/wait"
 	"github.com/cnikit/cnikit/overlay"
 )
 
@@ -40,4 +47,29 @@ func (r *Routes) LinkTo(peers []overlay.Peer) string {
 		return links[0]
 	}
 	return ""
+}
+
+// AfterLinkChanges calls update until it succeeds, after each change of a link or an address, until ctx ends.
+func AfterLinkChanges(ctx context.Context, netNS string, update func() error) error {
+	err := netns.Within(netNS, func() error {
+		return nl.Watch(ctx, nil, []nl.EventKind{nl.LinkEvent, nl.AddrEvent}, func(events []nl.Event) {
+			if nl.OnlyPortStates(events) {
+				return
+			}
+
+			began := time.Now()
+			for update() != nil && wait.Sleep(ctx, time.Second) {
+				began = time.Now()
+			}
+			wait.Sleep(ctx, min(20*time.Since(began), time.Second)) // pods that come and go cause many events
+		})
+	})
+	if errors.Is(err, errors.ErrUnsupported) { // another platform, which the engine reports
+		<-ctx.Done()
+		return nil
+	}
+	if err != nil {
+		return fmt.Errorf("watch links: %w", err)
+	}
+	return nil
 }

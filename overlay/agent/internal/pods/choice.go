@@ -12,6 +12,7 @@ import (
 	"github.com/cnikit/cnikit/overlay/agent/internal/conflist"
 	"github.com/cnikit/cnikit/overlay/agent/internal/host"
 	"github.com/cnikit/cnikit/overlay/filter"
+	"github.com/cnikit/cnikit/overlay/internal/hostfirewall"
 	"github.com/cnikit/cnikit/reconcile"
 )
 
@@ -127,7 +128,11 @@ func (r Request) firewallNeedsBridge() bool {
 	tunnel, _ := overlay.Describe(r.Backend)
 	name := cmp.Or(presentKeys(r.Files).Bridge, r.Files.Bridge)
 
-	needs, err := filter.NeedsBridge(r.Filter, name, tunnel.Device, conflist.Subnets(r.Files.Own()))
+	network := hostfirewall.Network{
+		NetNS: r.Filter.NetNS, Tunnel: hostfirewall.Tunnel{Device: tunnel.Device},
+		AcceptsForward: !r.Filter.SkipAcceptForward, Masquerades: !r.Filter.SkipMasquerade,
+	}
+	needs, err := hostfirewall.NeedsBridge(network, name, conflist.Subnets(r.Files.Own()))
 	return needs || err != nil
 }
 

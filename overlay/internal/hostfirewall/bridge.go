@@ -1,4 +1,4 @@
-package filter
+package hostfirewall
 
 import (
 	"context"
@@ -14,13 +14,12 @@ import (
 const routedPodLink = "veth00000000"
 
 // NeedsBridge reports whether the host's firewall passes packets of pods on the bridge that it would drop if each pod
-// had a routed veth. It needs no topology, and samples the paths of [Backend.Obstacles] for a peer that it makes up.
-// tunnelLink may be empty.
-func NeedsBridge(c Config, bridge, tunnelLink string, podCIDRs []netip.Prefix) (needs bool, err error) {
-	f := &Backend{netNS: c.NetNS, accepts: !c.SkipAcceptForward}
-	f.firewall.Skip = "cnikit_"
+// had a routed veth. It needs no topology, and samples the paths of [Inspector.Obstacles] for a peer that it makes
+// up. Of the network it needs only NetNS, AcceptsForward, Masquerades and, if there is one, the tunnel's device.
+func NeedsBridge(n Network, bridge string, podCIDRs []netip.Prefix) (needs bool, err error) {
+	s := &Inspector{network: n, firewall: &firewall.Firewall{Skip: "cnikit_"}}
 
-	err = hostnet.WithRoutes(f.netNS, func(r *hostnet.Routes) error {
+	err = hostnet.WithRoutes(n.NetNS, func(r *hostnet.Routes) error {
 		links, err := r.Links(context.Background()) //nolint:forbidigo // it only asks the context for a cache
 		if err != nil {
 			return err
@@ -29,11 +28,11 @@ func NeedsBridge(c Config, bridge, tunnelLink string, podCIDRs []netip.Prefix) (
 		var routed []firewall.Packet
 		for _, cidr := range podCIDRs {
 			for _, node := range nodeAddresses(links, cidr) {
-				routed = append(routed, routedSamples(r, !c.SkipMasquerade, tunnelLink, cidr, node)...)
+				routed = append(routed, routedSamples(r, n.Masquerades, n.Tunnel.Device, cidr, node)...)
 			}
 		}
 
-		needs, err = f.prefersBridge(bridge, withAnyPort(routed))
+		needs, err = s.prefersBridge(bridge, withAnyPort(routed))
 		return err
 	})
 	return needs, err
@@ -43,7 +42,7 @@ func NeedsBridge(c Config, bridge, tunnelLink string, podCIDRs []netip.Prefix) (
 func nodeAddresses(links []hostnet.Link, cidr netip.Prefix) (all []netip.Addr) {
 	for _, l := range links {
 		for _, addr := range l.Addrs {
-			if addr.Is4() == cidr.Addr().Is4() && len(all) < maxSamples {
+			if addr.Is4() == cidr.Addr().Is4() && len(all) < MaxSamples {
 				all = append(all, addr)
 			}
 		}
@@ -59,7 +58,7 @@ func routedSamples(r *hostnet.Routes, masquerade bool, tunnel string, cidr netip
 	direct.Underlay, direct.Path = node.Next(), overlay.Direct
 
 	all := paths{
-		nodes:  &nodes{self: self, samples: [2][]overlay.Peer{tunnelPath: {tunneled}, directPath: {direct}}},
+		Nodes:  &Nodes{Self: self, TunnelSamples: []overlay.Peer{tunneled}, DirectSamples: []overlay.Peer{direct}},
 		routes: r, pods: routedPodLink, tunnel: tunnel, masquerade: masquerade, hostPorts: true,
 	}
 	all.addFamily(cidr)
@@ -80,11 +79,11 @@ func withAnyPort(packets []firewall.Packet) []firewall.Packet {
 }
 
 // prefersBridge reports whether one of the routed packets is more likely to pass on the bridge.
-func (f *Backend) prefersBridge(bridge string, routed []firewall.Packet) (bool, error) {
+func (s *Inspector) prefersBridge(bridge string, routed []firewall.Packet) (bool, error) {
 	var packets []firewall.Packet
 	for _, p := range routed {
 		// Whether our rules admit a stranger to a host port depends on the host's rules for incoming connections.
-		p.Admitted = f.accepts && (!p.DNAT || p.Reply || f.acceptsConnections(p))
+		p.Admitted = s.network.AcceptsForward && (!p.DNAT || p.Reply || s.acceptsConnections(p))
 
 		bridged := p
 		if p.In == routedPodLink {
@@ -97,7 +96,7 @@ func (f *Backend) prefersBridge(bridge string, routed []firewall.Packet) (bool, 
 		packets = append(packets, p, bridged)
 	}
 
-	results, err := f.firewall.Evaluate(new(firewall.Cache), packets)
+	results, err := s.firewall.Evaluate(new(firewall.Cache), packets)
 	if err != nil {
 		return false, err
 	}
@@ -113,10 +112,10 @@ func (f *Backend) prefersBridge(bridge string, routed []firewall.Packet) (bool, 
 }
 
 // acceptsConnections reports whether the sender of a forwarded packet could connect to any port of the host itself.
-func (f *Backend) acceptsConnections(p firewall.Packet) bool {
+func (s *Inspector) acceptsConnections(p firewall.Packet) bool {
 	toHost := firewall.Packet{
 		Path: firewall.Input, In: p.In, Src: p.Src, Dst: p.Dst, SrcPort: clientPort, DstPort: clientPort + 1,
 	}
-	results, err := f.firewall.Evaluate(new(firewall.Cache), []firewall.Packet{toHost})
+	results, err := s.firewall.Evaluate(new(firewall.Cache), []firewall.Packet{toHost})
 	return err == nil && len(results[0].Blocks) == 0
 }

@@ -1,4 +1,4 @@
-package filter
+package hostfirewall
 
 import (
 	"context"
@@ -7,19 +7,60 @@ import (
 	"net/netip"
 	"slices"
 	"sync"
+	"sync/atomic"
 	"time"
 
 	"github.com/cnikit/cnikit/internal/advice"
 	"github.com/cnikit/cnikit/internal/codes"
 	"github.com/cnikit/cnikit/internal/kernel/firewall"
+	"github.com/cnikit/cnikit/internal/kernel/netns"
 	"github.com/cnikit/cnikit/internal/kernel/nft"
 	"github.com/cnikit/cnikit/internal/kernel/nl"
+	"github.com/cnikit/cnikit/internal/opaque"
 	"github.com/cnikit/cnikit/internal/wait"
+	"github.com/cnikit/cnikit/overlay/internal/hostnet"
 	"github.com/cnikit/cnikit/reconcile"
 )
 
-// forward is the store of our rules in the host's forward chains, which are one key.
-type forward struct{ backend *Backend }
+// Forwarding keeps our rules in the host's forward chains. Its methods are safe for concurrent use.
+type Forwarding struct {
+	network  Network
+	firewall *firewall.Firewall
+	table    opaque.Table[string, forwardState]
+	view     atomic.Pointer[nl.View] // It comes from the context of Watch.
+
+	// The rest describes the last observation.
+	mu     sync.Mutex
+	cache  firewall.AdmitCache
+	inSync bool      // The kernel had the desired rules.
+	due    time.Time // The next check between rounds waits until then.
+
+	// The admission, and the inputs from which it was computed.
+	admission  firewall.Admission
+	nodes      *Nodes
+	inside     []string
+	knowsLinks bool // No link or address has changed since.
+}
+
+func newForwarding(n Network, reader *firewall.Firewall) *Forwarding {
+	f := &Forwarding{network: n, firewall: reader}
+	f.table = reconcile.NewTable("filter forward", forward{f}, reconcile.TableOptions[string, forwardState]{
+		Equal: forwardState.equal, Expected: isUntouched, Format: formatForward,
+	})
+	return f
+}
+
+// Target returns the target of the rules.
+func (f *Forwarding) Target() reconcile.Target { return f.table }
+
+// Update sets the desired state after a new topology.
+func (f *Forwarding) Update() { f.table.Replace(map[string]forwardState{forwardKey: f.desired()}) }
+
+// Remove removes the rules.
+func (f *Forwarding) Remove(ctx context.Context) error { return f.write(ctx, nil) }
+
+// forward is the store of the rules, which are one key.
+type forward struct{ *Forwarding }
 
 const forwardKey = "forward chains with the policy drop"
 
@@ -47,54 +88,39 @@ func formatForward(key string, a forwardState) string {
 	return fmt.Sprintf("%s accept %v", key, a.podCIDRs)
 }
 
-// desiredForward returns the desired state.
-func (f *Backend) desiredForward() forwardState {
-	if self := f.self.Load(); self != nil && f.accepts {
-		return forwardState{podCIDRs: self.PodCIDRs}
+// desired returns the desired state.
+func (f *Forwarding) desired() forwardState {
+	if n := f.network.Nodes(); n != nil && f.network.AcceptsForward {
+		return forwardState{podCIDRs: n.Self.PodCIDRs}
 	}
 	return forwardState{}
 }
 
-// forwardCheck has the last observation of the forward rules.
-type forwardCheck struct {
-	mu     sync.Mutex
-	cache  firewall.AdmitCache
-	inSync bool      // the kernel had the desired rules
-	due    time.Time // of the next check between rounds
-
-	admission  firewall.Admission
-	nodes      *nodes   // that the admission is for
-	inside     []string // likewise
-	knowsLinks bool     // no link or address has changed since
-}
-
 // Observe implements [reconcile.Store].
-func (s forward) Observe(ctx context.Context) (map[string]forwardState, error) {
-	a := &s.backend.forwardCheck
-	a.mu.Lock()
-	defer a.mu.Unlock()
+func (f forward) Observe(ctx context.Context) (map[string]forwardState, error) {
+	f.mu.Lock()
+	defer f.mu.Unlock()
 
-	a.knowsLinks = false
-	have := s.backend.desiredForward()
-	right, err := s.backend.admits(ctx, have)
-	have.differs, have.untouched = !right, a.cache.Untouched
-	a.inSync = a.inSync || right // a plan observes too, but repairs nothing
+	f.knowsLinks = false
+	have := f.desired()
+	right, err := f.admits(ctx, have)
+	have.differs, have.untouched = !right, f.cache.Untouched
+	f.inSync = f.inSync || right // a plan observes too, but repairs nothing
 	return map[string]forwardState{forwardKey: have}, err
 }
 
-// admits reports whether the kernel's rules match want. The caller holds f.forwardCheck.mu.
-func (f *Backend) admits(ctx context.Context, want forwardState) (right bool, err error) {
-	a := &f.forwardCheck
+// admits reports whether the kernel's rules match want. The caller holds f.mu.
+func (f *Forwarding) admits(ctx context.Context, want forwardState) (right bool, err error) {
 	if err := f.refreshAdmission(ctx, want.podCIDRs); err != nil {
 		return false, err
 	}
 
-	err = f.inNetNS(func() (err error) {
-		right, err = f.firewall.Admits(&a.cache, f.config.shortName(), a.admission)
+	err = netns.Within(f.network.NetNS, func() (err error) {
+		right, err = f.firewall.Admits(&f.cache, f.network.Owner, f.admission)
 		return err
 	})
-	if a.cache.Rest > 0 {
-		a.due = time.Now().Add(a.cache.Rest)
+	if f.cache.Rest > 0 {
+		f.due = time.Now().Add(f.cache.Rest)
 	}
 	return right, err
 }
@@ -103,16 +129,18 @@ func (f *Backend) admits(ctx context.Context, want forwardState) (right bool, er
 // which nftables is polled, so that it causes no further wake-ups.
 const forwardInterval = 400 * time.Millisecond
 
-// watchForward triggers a repair when the host's rules, its links or the nodes have changed, until ctx ends.
-func (f *Backend) watchForward(ctx context.Context, trigger func(...reconcile.Target)) error {
+// Watch triggers a repair when the host's rules, its links or the nodes have changed, until ctx ends.
+func (f *Forwarding) Watch(ctx context.Context, trigger func(...reconcile.Target)) error {
+	f.view.Store(nl.ViewOf(ctx))
+
 	check := func(ctx context.Context) {
 		if f.admissionLost(ctx) {
-			trigger(f.forward)
+			trigger(f.table)
 		}
 	}
 
 	poll := func(ctx context.Context) error {
-		defer f.holdForwardSocket()()
+		defer f.holdSocket()()
 		for wait.Tick(ctx, forwardInterval) {
 			check(ctx)
 		}
@@ -120,11 +148,11 @@ func (f *Backend) watchForward(ctx context.Context, trigger func(...reconcile.Ta
 	}
 
 	followLinks := func(ctx context.Context) error {
-		return f.afterLinkChanges(ctx, func() error {
-			f.forwardCheck.mu.Lock()
-			f.forwardCheck.knowsLinks = false
-			urgent := len(f.forwardCheck.cache.Opened) > 0 // a pod may have a link that no rule names
-			f.forwardCheck.mu.Unlock()
+		return hostnet.AfterLinkChanges(ctx, f.network.NetNS, func() error {
+			f.mu.Lock()
+			f.knowsLinks = false
+			urgent := len(f.cache.Opened) > 0 // a pod may have a link that no rule names
+			f.mu.Unlock()
 
 			if urgent {
 				check(ctx)
@@ -136,12 +164,12 @@ func (f *Backend) watchForward(ctx context.Context, trigger func(...reconcile.Ta
 	return wait.Together(ctx, poll, followLinks)
 }
 
-// holdForwardSocket gives the checks a socket until release is called, because opening one costs more than the rest of
+// holdSocket gives the checks a socket until release is called, because opening one costs more than the rest of
 // a check that finds nothing new.
-func (f *Backend) holdForwardSocket() (release func()) {
+func (f *Forwarding) holdSocket() (release func()) {
 	var conn *nft.Conn
-	err := f.inNetNS(func() (err error) {
-		conn, err = nft.Open(nil, familyInet, "")
+	err := netns.Within(f.network.NetNS, func() (err error) {
+		conn, err = nft.Open(nil, 0, "")
 		return err
 	})
 	if err != nil { // each check tries by itself, and the target reports the error
@@ -149,9 +177,9 @@ func (f *Backend) holdForwardSocket() (release func()) {
 	}
 
 	use := func(c *nft.Conn) {
-		f.forwardCheck.mu.Lock()
-		defer f.forwardCheck.mu.Unlock()
-		f.forwardCheck.cache.Conn = c
+		f.mu.Lock()
+		defer f.mu.Unlock()
+		f.cache.Conn = c
 	}
 	use(conn)
 	return func() {
@@ -161,51 +189,47 @@ func (f *Backend) holdForwardSocket() (release func()) {
 }
 
 // admissionLost reports whether the rules were correct and no longer are. The engine retries a failed repair itself.
-func (f *Backend) admissionLost(ctx context.Context) bool {
-	a := &f.forwardCheck
-	a.mu.Lock()
-	defer a.mu.Unlock()
+func (f *Forwarding) admissionLost(ctx context.Context) bool {
+	f.mu.Lock()
+	defer f.mu.Unlock()
 
-	if time.Now().Before(a.due) {
+	if time.Now().Before(f.due) {
 		return false
 	}
-	right, err := f.admits(ctx, f.desiredForward())
+	right, err := f.admits(ctx, f.desired())
 	if err != nil {
 		return false
 	}
 
-	lost := a.inSync && !right
-	a.inSync = right
+	lost := f.inSync && !right
+	f.inSync = right
 	return lost
 }
 
-// forwardPending reports whether rules are wanted that the chains do not have yet.
-func (f *Backend) forwardPending() bool {
-	if !f.accepts {
+// pending reports whether rules are wanted that the chains do not have yet.
+func (f *Forwarding) pending() bool {
+	if !f.network.AcceptsForward {
 		return false
 	}
 
-	f.forwardCheck.mu.Lock()
-	defer f.forwardCheck.mu.Unlock()
+	f.mu.Lock()
+	defer f.mu.Unlock()
 
 	ctx := nl.WithView(context.Background(), f.view.Load()) //nolint:forbidigo // it only carries the view
-	right, _ := f.admits(ctx, f.desiredForward())
+	right, _ := f.admits(ctx, f.desired())
 	return !right
 }
 
-// openings returns the chains with our rules, as of the last observation or [Backend.Obstacles].
-func (f *Backend) openings() []firewall.Opening {
-	f.forwardCheck.mu.Lock()
-	defer f.forwardCheck.mu.Unlock()
-	return f.forwardCheck.cache.Opened
+// Openings returns the chains with our rules, as of the last observation or [Inspector.Obstacles].
+func (f *Forwarding) Openings() []firewall.Opening {
+	f.mu.Lock()
+	defer f.mu.Unlock()
+	return f.cache.Opened
 }
 
-// ForwardFindings returns a note for each chain whose drop policy our rules override, which says what strangers can
-// reach, and a warning for each host port whose verdict in the host's input chains cannot be told. If an earlier
-// release had opened such a port, it stays open, and a blocker comes with the warning. It does no I/O, and describes
-// the last observation or call of [Backend.Obstacles].
-func (f *Backend) ForwardFindings() (found reconcile.Findings) {
-	for _, o := range f.openings() {
+// Findings describes the last observation or call of [Inspector.Obstacles]. It does no I/O.
+func (f *Forwarding) Findings() (found reconcile.Findings) {
+	for _, o := range f.Openings() {
 		found = append(found, openedNote(o))
 
 		for _, d := range o.Doubts {
@@ -256,29 +280,28 @@ func doubtWarning(chain string, d firewall.Doubt) reconcile.Finding {
 }
 
 // Apply implements [reconcile.Store].
-func (s forward) Apply(ctx context.Context, _ string, want forwardState, _ *forwardState) error {
-	return s.backend.writeForwardRules(ctx, want.podCIDRs)
+func (f forward) Apply(ctx context.Context, _ string, want forwardState, _ *forwardState) error {
+	return f.write(ctx, want.podCIDRs)
 }
 
 // Delete implements [reconcile.Store].
-func (s forward) Delete(ctx context.Context, _ string, _ forwardState) error {
-	return s.backend.writeForwardRules(ctx, nil)
+func (f forward) Delete(ctx context.Context, _ string, _ forwardState) error {
+	return f.write(ctx, nil)
 }
 
-// writeForwardRules makes the forward chains accept the network's packets. Without Pod CIDRs, it removes its rules.
-func (f *Backend) writeForwardRules(ctx context.Context, podCIDRs []netip.Prefix) error {
-	a := &f.forwardCheck
-	a.mu.Lock()
-	defer a.mu.Unlock()
+// write makes the forward chains accept the network's packets. Without Pod CIDRs, it removes its rules.
+func (f *Forwarding) write(ctx context.Context, podCIDRs []netip.Prefix) error {
+	f.mu.Lock()
+	defer f.mu.Unlock()
 
 	err := f.refreshAdmission(ctx, podCIDRs)
 	if err == nil {
-		err = f.inNetNS(func() error { return f.firewall.Admit(&a.cache, f.config.shortName(), a.admission) })
+		err = netns.Within(f.network.NetNS, func() error { return f.firewall.Admit(&f.cache, f.network.Owner, f.admission) })
 	}
 	if len(podCIDRs) == 0 && errors.Is(err, errors.ErrUnsupported) {
 		err = nil
 	}
 
-	a.inSync = err == nil
+	f.inSync = err == nil
 	return err
 }

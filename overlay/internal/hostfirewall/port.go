@@ -1,4 +1,4 @@
-package filter
+package hostfirewall
 
 import (
 	"fmt"
@@ -25,19 +25,19 @@ func portTaken(by string, port uint16) Obstacle {
 
 // portPackets returns a pair of packets for each tunnel port that a chain can redirect, which needs conntrack: a
 // tunnel packet, and the same packet to another port.
-func (f *Backend) portPackets(n *nodes, r *hostnet.Routes) (pairs []firewall.Packet) {
-	in, _ := f.tunnelPackets(n, r)
-	if len(in.Peers) > 0 && in.DstPort != 0 && f.tunnel.known() && f.host.facts().arriving != "" {
+func (s *Inspector) portPackets(n *Nodes, r *hostnet.Routes) (pairs []firewall.Packet) {
+	in, _ := s.tunnelPackets(n, r)
+	if len(in.Peers) > 0 && in.DstPort != 0 && s.network.Tunnel.Known() && s.network.Tunnel.TracksArriving() {
 		pairs = append(pairs, translatable(in, in.DstPort), translatable(in, clientPort+1))
 	}
 
-	if len(in.Peers) == 0 && len(n.samples[directPath]) > 0 { // the second tunnel need not use direct paths
-		in.Peers = []netip.Addr{n.samples[directPath][0].Underlay}
+	if len(in.Peers) == 0 && len(n.DirectSamples) > 0 { // the second tunnel need not use direct paths
+		in.Peers = []netip.Addr{n.DirectSamples[0].Underlay}
 	}
-	if len(in.Peers) > 0 && f.tunnel.secondPort != 0 {
+	if len(in.Peers) > 0 && s.network.Tunnel.SecondPort != 0 {
 		in.SrcPort, in.Protocol = 0, 0
 		in.Data = nil
-		pairs = append(pairs, translatable(in, uint16(f.tunnel.secondPort)), translatable(in, clientPort+1))
+		pairs = append(pairs, translatable(in, uint16(s.network.Tunnel.SecondPort)), translatable(in, clientPort+1))
 	}
 	return pairs
 }
@@ -50,7 +50,7 @@ func translatable(p firewall.Packet, port uint16) firewall.Packet {
 	return p
 }
 
-// redirectingChains returns the obstacles in the results for [Backend.portPackets]. A chain that may also translate
+// redirectingChains returns the obstacles in the results for [Inspector.portPackets]. A chain that may also translate
 // another port probably just has rules that cannot be evaluated.
 func redirectingChains(pairs []firewall.Packet, results []firewall.Result) (found []Obstacle) {
 	for i := 0; i < len(pairs); i += 2 {
@@ -62,14 +62,14 @@ func redirectingChains(pairs []firewall.Packet, results []firewall.Result) (foun
 }
 
 // virtualServices returns an obstacle for each IPVS service on a tunnel port. IPVS also takes untracked packets.
-func (f *Backend) virtualServices(self overlay.Peer) (found []Obstacle, _ error) {
-	ports := []int{f.tunnel.secondPort}
-	if f.tunnel.known() {
-		ports = append(ports, f.tunnel.Port)
+func (s *Inspector) virtualServices(self overlay.Peer) (found []Obstacle, _ error) {
+	ports := []int{s.network.Tunnel.SecondPort}
+	if s.network.Tunnel.Known() {
+		ports = append(ports, s.network.Tunnel.Port)
 	}
 
-	addresses := addressesOf(self)
-	for _, addr := range slices.Compact(addresses[:]) {
+	addresses := []netip.Addr{self.Underlay, self.Public}
+	for _, addr := range slices.Compact(addresses) {
 		for _, port := range ports {
 			if port == 0 || !addr.IsValid() {
 				continue

@@ -1,6 +1,7 @@
-package filter_test
+package hostfirewall_test
 
 import (
+	"net/netip"
 	"strings"
 	"testing"
 
@@ -8,12 +9,13 @@ import (
 
 	"github.com/cnikit/cnikit/internal/test/rig"
 	"github.com/cnikit/cnikit/internal/test/testenv"
-	"github.com/cnikit/cnikit/overlay/filter"
+	"github.com/cnikit/cnikit/overlay/internal/hostfirewall"
 )
 
 func TestNeedsBridge(t *testing.T) {
 	testenv.Kernel(t, testenv.Veth, testenv.Bridge)
 	t.Parallel()
+	podCIDRs := []netip.Prefix{netip.MustParsePrefix("10.244.1.0/24"), netip.MustParsePrefix("fd00:1::/64")}
 	const replies = "-A FORWARD -m conntrack --ctstate ESTABLISHED -j ACCEPT; "
 	for rules, want := range map[string]bool{
 		"-P INPUT ACCEPT": false,
@@ -41,8 +43,10 @@ func TestNeedsBridge(t *testing.T) {
 					"address add 192.0.2.1/24 dev eth0", "address add 2001:db8::1/64 dev eth0 nodad")
 				h.Run(tool + " " + strings.NewReplacer("; ", "; "+tool+" ", "PODS", pods).Replace(rules))
 
-				c := filter.Config{NetNS: h.Path()}
-				needs, err := filter.NeedsBridge(c, "cni0", "tunnel", newPeer(1).PodCIDRs)
+				network := hostfirewall.Network{
+					NetNS: h.Path(), AcceptsForward: true, Masquerades: true, Tunnel: hostfirewall.Tunnel{Device: "tunnel"},
+				}
+				needs, err := hostfirewall.NeedsBridge(network, "cni0", podCIDRs)
 				require.NoError(t, err)
 				require.Equal(t, want, needs)
 			})

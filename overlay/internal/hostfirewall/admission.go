@@ -1,8 +1,7 @@
-package filter
+package hostfirewall
 
 import (
 	"context"
-	"maps"
 	"net/netip"
 	"slices"
 	"strings"
@@ -15,24 +14,24 @@ import (
 	"github.com/cnikit/cnikit/overlay/internal/hostnet"
 )
 
-// refreshAdmission updates the parts of the admission that have changed. The caller holds f.forwardCheck.mu.
-func (f *Backend) refreshAdmission(ctx context.Context, podCIDRs []netip.Prefix) error {
-	c, n := &f.forwardCheck, f.cluster.nodes()
+// refreshAdmission updates the parts of the admission that have changed. The caller holds f.mu.
+func (f *Forwarding) refreshAdmission(ctx context.Context, podCIDRs []netip.Prefix) error {
+	n := f.network.Nodes()
 	if len(podCIDRs) == 0 || n == nil {
-		c.admission, c.nodes = firewall.Admission{}, nil
+		f.admission, f.nodes = firewall.Admission{}, nil
 		return nil
 	}
 
-	a := c.admission
+	a := f.admission
 	a.PodCIDRs = podCIDRs
-	if f.tunnel.known() { // otherwise the device may carry other traffic
+	if f.network.Tunnel.Known() { // otherwise the device may carry other traffic
 		// When a NodePort or load balancer leads to another node's pod, neither address is in this node's Pod CIDRs.
-		a.Tunnel = f.tunnel.device
+		a.Tunnel = f.network.Tunnel.Device
 	}
 
-	inside := f.insideLinks()
-	if !c.knowsLinks || !slices.Equal(podCIDRs, c.admission.PodCIDRs) || !slices.Equal(inside, c.inside) {
-		err := hostnet.WithRoutes(f.netNS, func(r *hostnet.Routes) error {
+	inside := f.network.InsideLinks()
+	if !f.knowsLinks || !slices.Equal(podCIDRs, f.admission.PodCIDRs) || !slices.Equal(inside, f.inside) {
+		err := hostnet.WithRoutes(f.network.NetNS, func(r *hostnet.Routes) error {
 			all, err := r.Links(ctx)
 			a.PodLinks, a.Uplinks, a.Addresses = f.sortLinks(all, a, inside, exitLinks(r, n))
 			return err
@@ -42,40 +41,24 @@ func (f *Backend) refreshAdmission(ctx context.Context, podCIDRs []netip.Prefix)
 		}
 	}
 
-	if n != c.nodes {
-		senders := firewall.Senders(sync.OnceValues(func() (_, _ []nft.Range) { return f.senders(n.self, a.Tunnel != "") }))
+	if n != f.nodes {
+		senders := firewall.Senders(sync.OnceValues(func() (_, _ []nft.Range) { return f.senders(n.Self, a.Tunnel != "") }))
 		a.Senders = &senders
 	}
 
-	c.admission, c.nodes = a, n
-	c.inside, c.knowsLinks = inside, true
+	f.admission, f.nodes = a, n
+	f.inside, f.knowsLinks = inside, true
 	return nil
 }
 
-// insideLinks returns the links besides the tunnel that lead to pods, whether or not they exist. While the port or the
-// VNI changes, the former device needs its rules before it is renamed.
-func (f *Backend) insideLinks() []string {
-	all := slices.DeleteFunc(slices.Clone(f.config.inside), func(name string) bool { return name == f.tunnel.device })
-	for _, id := range f.tunnels.Others() {
-		if id.VNI != 0 {
-			all = append(all, id.Device())
-		}
-	}
-	return all
-}
-
 // senders implements [firewall.Senders].
-func (f *Backend) senders(self overlay.Peer, hasTunnel bool) (toPorts, toPods []nft.Range) {
-	f.cluster.mu.Lock()
-	peers := slices.Collect(maps.Values(f.cluster.peers))
-	f.cluster.mu.Unlock()
-
+func (f *Forwarding) senders(self overlay.Peer, hasTunnel bool) (toPorts, toPods []nft.Range) {
 	// All nodes have the same configuration, so it tells whether their pods reach this node with their own addresses.
-	unmasqueraded := f.config.keepSources || slices.ContainsFunc(f.exempt, func(m member) bool {
-		return m.Contains(self.Underlay) || m.Contains(self.Alternate)
+	unmasqueraded := !f.network.Masquerades || slices.ContainsFunc(f.network.KeepSource, func(p netip.Prefix) bool {
+		return p.Contains(self.Underlay) || p.Contains(self.Alternate)
 	})
 
-	for _, p := range peers {
+	for _, p := range f.network.Peers() {
 		var addresses, pods []nft.Range
 		for _, a := range []netip.Addr{p.Underlay, p.Public, p.Alternate} {
 			if a.IsValid() {
@@ -100,21 +83,21 @@ func (f *Backend) senders(self overlay.Peer, hasTunnel bool) (toPorts, toPods []
 }
 
 // exitLinks returns the links that lead to the internet and to other nodes.
-func exitLinks(r *hostnet.Routes, n *nodes) []string {
+func exitLinks(r *hostnet.Routes, n *Nodes) []string {
 	all := []string{r.To(firewall.InternetAddress(true)).Link, r.To(firewall.InternetAddress(false)).Link}
-	return slices.Concat(all, r.LinksTo(n.samples[tunnelPath]), r.LinksTo(n.samples[directPath]))
+	return slices.Concat(all, r.LinksTo(n.TunnelSamples), r.LinksTo(n.DirectSamples))
 }
 
-// sortLinks returns the patterns for the links of pods, the links of strangers, and the host's addresses. Unlike
-// [Backend.selectUplinks], it leaves a virtual link without an address to the pods, because an unknown plugin may have
+// sortLinks returns the patterns for the links of pods, the links of strangers, and the host's addresses. Unlike the
+// filter's set of uplinks, it leaves a virtual link without an address to the pods, because an unknown plugin may have
 // created it. A bridge that pods share with the node's address is in both lists.
-func (f *Backend) sortLinks(all []hostnet.Link, a firewall.Admission, inside, exits []string) (
+func (f *Forwarding) sortLinks(all []hostnet.Link, a firewall.Admission, inside, exits []string) (
 	podLinks, uplinks []string, addresses []netip.Addr,
 ) {
 	bridges, hasPods := map[int]bool{}, map[int]bool{}
 	for _, l := range all {
 		bridges[l.Index] = l.Kind == "bridge"
-		hasPods[l.Master] = hasPods[l.Master] || f.isPodAlias(l.Alias)
+		hasPods[l.Master] = hasPods[l.Master] || f.network.IsPodAlias(l.Alias)
 	}
 
 	isOwnPod := func(addr netip.Addr) bool {
@@ -132,11 +115,11 @@ func (f *Backend) sortLinks(all []hostnet.Link, a firewall.Admission, inside, ex
 		foreign := slices.DeleteFunc(slices.Clone(l.Addrs), isOwnPod)
 		addresses = append(addresses, foreign...)
 		isExit := slices.Contains(exits, l.Name)
-		leadsOut := !f.isPodAlias(l.Alias) && (isExit || len(foreign) > 0)
+		leadsOut := !f.network.IsPodAlias(l.Alias) && (isExit || len(foreign) > 0)
 		hasGateway := len(foreign) < len(l.Addrs)
 		servesPods := hasGateway && (!isExit || l.Kind == "bridge") // an uplink may have a tunnel address
 		isSpareNIC := l.Kind == "device" && l.Up && l.Master == 0
-		ofOnePod := l.Paired() || l.Kind == "tuntap" || f.isPodAlias(l.Alias)
+		ofOnePod := l.Paired() || l.Kind == "tuntap" || f.network.IsPodAlias(l.Alias)
 
 		switch {
 		case l.Name == "lo" || l.Kind == "dummy":
