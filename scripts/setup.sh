@@ -7,6 +7,7 @@
 #	                               e2e: helm, and the programs of the e2e tier's nodes
 #	                               rules: promtool, for the tests of alerts and dashboard
 #	                               guest: the emulator and the kernel of the guest tier, or those in CNIKIT_KERNELS
+#	                               ufw: ufw and fail2ban, which the tests start themselves
 #	                               arm64: the emulator for arm64 guests
 #	                               image: buildah, for the Dockerfile
 #	                               kind: kind, kubectl and helm, beside Docker or podman
@@ -45,7 +46,7 @@ for tier; do
 	lab) ;;
 	test) # eBPF programs of tests, the reference plugins' suites, a DHCP server (dnsmasq-base has no service)
 		needed+=(strace:strace clang:clang llvm-strip:llvm ping:iputils-ping nft:nftables dnsmasq:dnsmasq-base)
-		needed+=(busybox:busybox-static sysctl:procps setpriv:util-linux mkfs.ext4:e2fsprogs)
+		needed+=(busybox:busybox-static sysctl:procps setpriv:util-linux mkfs.ext4:e2fsprogs ipset:ipset)
 		modules+=(internal/test/interop/go.mod)
 		;;
 	e2e) # the rest is built, see internal/test/e2e/binaries
@@ -65,12 +66,13 @@ for tier; do
 		helm=yes
 		;;
 	rules) rules=yes ;;
+	ufw) needed+=(ufw:ufw fail2ban-server:fail2ban) ;;
 	arm64) needed+=(qemu-system-aarch64:qemu-system-arm) ;;
 	image) needed+=(buildah:buildah busybox:busybox-static) ;;
 	guest) # amd64 alone; elsewhere its tests report that
 		[ "$(uname -m)" != x86_64 ] || guests=yes needed+=(qemu-system-x86_64:qemu-system-x86 xz:xz-utils depmod:kmod busybox:busybox-static ipvsadm:ipvsadm)
 		;;
-	*) die "unknown tier $tier: leave it out, or use lab, test, e2e, rules, guest, arm64, image, kind or sandbox" ;;
+	*) die "unknown tier $tier: leave it out, or use lab, test, e2e, rules, ufw, guest, arm64, image, kind or sandbox" ;;
 	esac
 done
 
@@ -100,6 +102,9 @@ install() { # the missing packages
 	# started may be upgrading itself.
 	DEBIAN_FRONTEND=noninteractive scripts/retry.sh sh -c 'apt-get -qq update &&
 		apt-get -qq -y -o DPkg::Lock::Timeout=120 install --no-install-recommends "$@" >/dev/null' sh "${missing[@]}"
+
+	# Its package starts a service, which would ban clients of this machine.
+	[[ " ${missing[*]} " != *" fail2ban "* || ! -d /run/systemd/system ]] || systemctl disable --now --quiet fail2ban
 }
 [ ${#missing[@]} = 0 ] || install
 

@@ -149,9 +149,13 @@ func (a *agent) startFirewall(*Node) (Hooks, error) {
 		return nil
 	}}
 
-	// The first report must have a blocker of the forward rules, or the rollout would go on. check asks by itself.
-	if !a.dry {
-		hooks.Findings = a.backend.ForwardFindings
+	if !a.dry { // check asks by itself.
+		hooks.Findings = func() reconcile.Findings {
+			// Every closed host has this note, whether or not the cluster has a load balancer.
+			return slices.DeleteFunc(a.backend.ForwardFindings(), func(f reconcile.Finding) bool {
+				return f.Code == codes.LoadBalancerClosed
+			})
+		}
 	}
 	return hooks, nil
 }

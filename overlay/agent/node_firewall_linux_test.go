@@ -56,10 +56,13 @@ func TestTheAgentBesideAFirewall(t *testing.T) {
 	r := a.check(t, exitFindings)
 	r.require(t, "fail", "filter", unknown)
 	r.require(t, "note", "filter", finding{Code: codes.TunnelDrops, Text: []string{" 0 from pods"}})
+	balancers := finding{Code: codes.LoadBalancerClosed, Text: []string{"iptables -I FORWARD -d POD_RANGE"}}
+	r.require(t, "note", "firewall", balancers)
+	require.False(t, balancers.in(a.awaitOnlyFindings(t, unknown).NoteFindings), "only check has this note")
+
+	a.do(t, "iptables-nft -P INPUT ACCEPT")
 	opened := finding{Code: codes.FirewallOpened, Subject: "chain FORWARD in the nftables table ip filter"}
-	r.require(t, "note", "firewall", opened)
-	exposed := finding{Code: codes.FirewallOpened, Text: []string{"to open a NodePort, run `ufw allow NODE_PORT/tcp`"}}
-	requireFinding(t, a.awaitOnlyFindings(t, unknown).NoteFindings, exposed)
+	a.awaitStatus(t, func(r report) bool { return opened.in(r.NoteFindings) })
 
 	require.NoError(t, p.del(t))
 	a.stop(t)

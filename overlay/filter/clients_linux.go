@@ -67,7 +67,7 @@ func (t *table) clients() (all []nft.Range, err error) {
 		if err != nil {
 			return nil, err
 		}
-		all = append(all, decodeRanges(elements)...)
+		all = append(all, nft.DecodeRanges(elements)...)
 	}
 	return nft.Merge(all), nil
 }

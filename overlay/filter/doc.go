@@ -120,11 +120,11 @@
 // Obstacles also reports an IPVS service on the tunnel's port. It doesn't detect one that matches a fwmark or all
 // ports, which kube-proxy never creates, or a redirection of the former port while the VXLAN port changes.
 //
-// The added rules only accept, after the host's own. They accept what pods send, what comes from the tunnel or from
-// other nodes and their pods, and the replies. On a link where the host accepts incoming connections, they also accept
-// all other packets to pods. On other links, they accept DNAT at the host's addresses, such as to a host port, if the
-// input chains would accept the connection. [Backend.ForwardFindings] reports the host ports for which that cannot be
-// told.
+// The added rules come after the host's own. They accept what pods send, what comes from the tunnel or from other nodes
+// and their pods, and the replies. On a link where the host accepts incoming connections, they also accept all other
+// packets to pods. On other links, they accept DNAT at the host's addresses, such as to a host port, if the input
+// chains would accept the connection from a client that is in no ipset and within all limits. They repeat the bans that
+// they can read. [Backend.ForwardFindings] reports what stays closed.
 //
 // [design]: https://github.com/cnikit/cnikit/blob/main/docs/design/overlay.md#the-filter
 package filter

@@ -38,8 +38,8 @@ type Obstacle struct {
 // podLink and tunnelLink name the interfaces that lead to the pods of this node and of other nodes; for routed pods,
 // podLink is any name that begins with "veth".
 // A chain that keeps pods from their own node is an advisory, because that may be intended. So is one that only stops
-// sockets that are bound to another node's IP, which are rare, that closes only host ports on a host whose
-// drop policy our rules override, or that lets the node reach only some ports of pods.
+// sockets that are bound to another node's IP, which are rare, that closes only host ports by a rule,
+// or that lets the node reach only some ports of pods.
 // A rule that cannot be evaluated is assumed to let packets pass. It also looks for IPVS services on the tunnel's port.
 //
 // An empty tunnelLink means the device in the description of the backend, and without a tunnel the link of the routes
@@ -55,8 +55,8 @@ func (f *Backend) Obstacles(podLink, tunnelLink string) (all []Obstacle, _ error
 	return all, err
 }
 
-// ForwardFindings returns a note for each chain whose drop policy our rules override, which says what strangers can
-// reach, and a warning for each host port whose verdict in the host's input chains cannot be told. If an earlier
-// release had opened such a port, it stays open, and a blocker comes with the warning. It does no I/O, and describes
-// the last observation or call of [Inspector.Obstacles].
+// ForwardFindings says what external hosts can reach through the chains whose drop policy our rules override. For a
+// host that refuses incoming connections by default, it names the host ports that stay closed, the ports of rules that
+// cannot be evaluated, the lists that do not apply to pods, and the rule that load balancers need. It does no I/O, and
+// describes the last observation or call of [Backend.Obstacles].
 func (f *Backend) ForwardFindings() reconcile.Findings { return f.forwarding.Findings() }

@@ -11,14 +11,11 @@ import (
 	"github.com/stretchr/testify/require"
 	"golang.org/x/sys/unix"
 
-	"github.com/cnikit/cnikit/cni/cnitest"
-	"github.com/cnikit/cnikit/internal/kernel/nat"
 	"github.com/cnikit/cnikit/internal/test/rig"
 	"github.com/cnikit/cnikit/internal/test/testenv"
 	"github.com/cnikit/cnikit/overlay"
 	"github.com/cnikit/cnikit/overlay/filter"
 	"github.com/cnikit/cnikit/overlay/vxlan"
-	"github.com/cnikit/cnikit/reconcile"
 )
 
 // A guardedSite is a site whose node a has a private network behind it, and records the packets that arrive.
@@ -63,7 +60,11 @@ func (s *guardedSite) knock(from *rig.Host, source, to string, kind, port int, o
 	if (s.port%2 == 1) != odd {
 		s.port++
 	}
+	s.knockFrom(from, source, s.port, to, kind, port)
+}
 
+func (s *guardedSite) knockFrom(from *rig.Host, source string, sourcePort int, to string, kind, port int) {
+	s.t.Helper()
 	address := func(text string, port int) unix.Sockaddr {
 		if a := netip.MustParseAddr(text); a.Is6() {
 			return &unix.SockaddrInet6{Addr: a.As16(), Port: port}
@@ -79,7 +80,7 @@ func (s *guardedSite) knock(from *rig.Host, source, to string, kind, port int, o
 		}
 		defer unix.Close(fd)
 
-		if err := unix.Bind(fd, address(source, s.port)); err != nil {
+		if err := unix.Bind(fd, address(source, sourcePort)); err != nil {
 			return err
 		}
 		_ = unix.Connect(fd, address(to, port)) // TCP does not wait
@@ -387,125 +388,6 @@ func TestAHostPortIsAsOpenAsAPortOfTheHost(t *testing.T) {
 			require.Empty(t, s.a.forwardFaults())
 		})
 	}
-}
-
-// forwardFaults returns the levels and subjects of the findings that are not notes.
-func (n *node) forwardFaults() (all []string) {
-	for _, f := range n.backend.ForwardFindings() {
-		if f.Level != reconcile.Note {
-			all = append(all, fmt.Sprint(f.Level, " ", f.Subject))
-		}
-	}
-	return all
-}
-
-func (n *node) awaitForwardFaults(want ...string) {
-	n.t.Helper()
-	n.eventually(fmt.Sprint("findings ", want), func() bool { return slices.Equal(n.forwardFaults(), want) })
-}
-
-// mapPort adds a UDP host port as the plugin does.
-func (n *node) mapPort(ports ...uint16) {
-	cnitest.Need(n.t, "nft_fib")
-	target := nat.Target{Addr: netip.MustParseAddr(n.addr(0))}
-	for _, port := range ports {
-		all := []nat.Range{nat.RangeOf(netip.MustParsePrefix("0.0.0.0/0"))}
-		target.Ports = append(target.Ports,
-			nat.PortMapping{Protocol: unix.IPPROTO_UDP, Port: port, To: port + 8000, From: all, At: all})
-	}
-
-	n.ns.In(func() error {
-		table, err := nat.OpenPortMap()
-		if err != nil {
-			return err
-		}
-		defer table.Close()
-		return table.Add(nat.Owner{Network: "cnikit", ContainerID: "pod", IfName: "eth0"}, target)
-	})
-}
-
-// awaitHostPorts waits until the host outside reaches exactly these ports of the pod, through some host ports.
-func (s *guardedSite) awaitHostPorts(hostPorts []int, podPorts ...int) {
-	s.t.Helper()
-	var want []string
-	for _, port := range podPorts {
-		want = append(want, fmt.Sprint(outside4, " . udp . ", port))
-	}
-
-	s.a.eventually(fmt.Sprint("open ports ", podPorts), func() bool {
-		for _, port := range hostPorts {
-			s.knock(s.outside, outside4, "192.0.2.1", unix.SOCK_DGRAM, port, true)
-		}
-		return slices.Equal(seen(s.a.pod), want)
-	})
-}
-
-func TestAHostPortInDoubtNeedsAForwardRule(t *testing.T) {
-	t.Parallel()
-	s := newGuardedSite(t, filter.Config{})
-	s.a.stop()
-	s.a.mapPort(53, 443, 444)
-	ports := []int{53, 443, 444}
-
-	const limit = "-A INPUT -p udp --dport 443 -m limit --limit 5/s -j ACCEPT; "
-	s.a.both("", essentials+limit+"-A INPUT -p udp --dport 53 -j ACCEPT; -P INPUT DROP; -P FORWARD DROP")
-	for _, match := range []string{"-s 10.244.1.0/24 -m comment --comment 'cnikit_overlay_cnikit from 10.244.1.0/24'",
-		"-d 10.244.1.0/24 -m comment --comment 'cnikit_overlay_cnikit to 10.244.1.0/24'"} {
-		s.a.ns.Exec("iptables -A FORWARD "+match+" -j ACCEPT", "sh") // as 4af5da6f7d wrote them
-	}
-	s.awaitHostPorts(ports, 8053, 8443, 8444)
-
-	for range 2 { // the second start finds only the new rules
-		s.a.stop()
-		s.a.start(filter.Config{})
-		s.setNodes(s.a, s.b)
-		require.Equal(t, []string{"warning 443/udp", "blocker 443/udp"}, s.a.forwardFaults())
-		s.awaitHostPorts(ports, 8053, 8443)
-	}
-	require.Contains(t, strings.Join(s.a.backend.ForwardFindings().Strings(), "\n"),
-		"ufw route allow proto udp to 10.244.1.0/24 port 8443")
-
-	const rule = " FORWARD -s " + beyond4 + " -d 10.244.1.0/24 -p udp --dport 8443 -j ACCEPT"
-	s.a.ns.Run("iptables -I" + rule)
-	s.a.awaitForwardFaults()
-	s.awaitHostPorts(ports, 8053)
-
-	s.a.ns.Run("iptables -D" + rule)
-	s.a.awaitForwardFaults("warning 443/udp")
-	s.awaitHostPorts(ports, 8053)
-}
-
-func TestFollowingTheHostsRulesIsNoDrift(t *testing.T) {
-	t.Parallel()
-	s := newGuardedSite(t, filter.Config{})
-	s.a.mapPort(443)
-	s.a.both("", essentials+"-P INPUT DROP; -P FORWARD DROP")
-	s.awaitHostPorts([]int{443})
-
-	s.a.ns.Run("iptables -A INPUT -p udp --dport 443 -j ACCEPT")
-	s.awaitHostPorts([]int{443}, 8443)
-	require.Zero(t, rig.Repairs(t, s.a.engine))
-
-	s.a.ns.Run("iptables -F FORWARD")
-	s.awaitHostPorts([]int{443}, 8443)
-	require.NotZero(t, rig.Repairs(t, s.a.engine))
-}
-
-func TestALongBlockListKeepsHostPortsOpen(t *testing.T) {
-	t.Parallel()
-	testenv.RealRoot(t) // in a user namespace, net.core.wmem_max limits the transaction
-	s := newGuardedSite(t, filter.Config{})
-	s.a.mapPort(443, 444)
-
-	rules := "*filter\n:INPUT DROP\n:FORWARD DROP\n"
-	for i := range 500 {
-		rules += fmt.Sprintf("-A INPUT -s 203.%d.%d.7 -j DROP\n", i/250, i%250)
-	}
-	rules += "-A INPUT -p udp -m multiport --dports 53,123,443,500,4789 -j ACCEPT\nCOMMIT"
-	s.a.ns.Exec(rules, "iptables-restore")
-
-	s.awaitHostPorts([]int{443, 444}, 8443)
-	require.Empty(t, s.a.forwardFaults())
 }
 
 func TestAClosedHostAdmitsThousandsOfNodes(t *testing.T) {

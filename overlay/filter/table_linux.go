@@ -1,15 +1,12 @@
 package filter
 
 import (
-	"bytes"
-	"cmp"
 	"errors"
 	"net/netip"
 	"slices"
 
 	"golang.org/x/sys/unix"
 
-	"github.com/cnikit/cnikit/internal/inet"
 	"github.com/cnikit/cnikit/internal/kernel/nft"
 	"github.com/cnikit/cnikit/internal/kernel/ruleset"
 )
@@ -106,7 +103,7 @@ func eachAddress(conn *nft.Conn, set string, take func(netip.Addr)) error {
 // eachRange passes the ranges of an interval set to take.
 func eachRange(conn *nft.Conn, set string, take func(nft.Range)) error {
 	elements, err := conn.Elements(set)
-	for _, r := range decodeRanges(elements) {
+	for _, r := range nft.DecodeRanges(elements) {
 		take(r)
 	}
 	return err
@@ -116,30 +113,6 @@ func eachRange(conn *nft.Conn, set string, take func(nft.Range)) error {
 func (t *table) hasMembers(g group) (bool, error) {
 	elements, err := t.Conn.Elements(g.set(ruleset.Families()[0]))
 	return len(elements) > 0, err
-}
-
-// decodeRanges converts the elements of an interval set. A range has an element for its first address and one just past
-// its last, unless it ends at the family's last address.
-func decodeRanges(elements []nft.Element) (all []nft.Range) {
-	slices.SortFunc(elements, func(a, b nft.Element) int {
-		if order := bytes.Compare(a.Key, b.Key); order != 0 || !a.Behind {
-			return cmp.Or(order, 1)
-		}
-		return -1 // a range ends at the start of the next one
-	})
-
-	for i, e := range elements {
-		first, _ := netip.AddrFromSlice(e.Key)
-		last := inet.Last(netip.PrefixFrom(first, 0))
-		if i+1 < len(elements) && elements[i+1].Behind {
-			behind, _ := netip.AddrFromSlice(elements[i+1].Key)
-			last = behind.Prev()
-		}
-		if !e.Behind {
-			all = append(all, nft.Range{First: first, Last: last})
-		}
-	}
-	return all
 }
 
 // change adds or removes members, a few hundred in one transaction. Existing and missing members are not an error.

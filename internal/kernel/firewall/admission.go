@@ -1,6 +1,7 @@
 package firewall
 
 import (
+	"fmt"
 	"net/netip"
 	"slices"
 
@@ -13,8 +14,8 @@ type Admission struct {
 	Tunnel   string         // the device; may be empty
 	PodLinks []string       // as in iptables, a final "+" makes a name a prefix
 
-	Uplinks   []string     // the links on which strangers may arrive; a shared bridge is in PodLinks too
-	Addresses []netip.Addr // of the host, at which strangers may reach host ports
+	Uplinks   []string     // the links on which external hosts may arrive; a shared bridge is in PodLinks too
+	Addresses []netip.Addr // of the host, at which external hosts may reach host ports
 
 	Senders *Senders
 }
@@ -45,30 +46,94 @@ type AdmitCache struct {
 
 	admission Admission
 	admitted  bool
-	surveys   [2]survey // by family
+	inputs    [2]inputCache // by family
 }
 
 // An Opening is a chain that has or needs the rules of [Firewall.Admit].
 type Opening struct {
 	Chain string
 
-	// Closed is true if the host refuses incoming connections by default, so that strangers get only as far as its input
-	// chains let them.
-	Closed bool
-	Doubts []Doubt
+	// Closed has the families in which the host refuses incoming connections by default, so that external hosts get only
+	// as far as its input chains let them.
+	Closed []ClosedHost
 }
 
-// A Doubt is a host port for which the verdict of the input chains cannot be told, and which the rules of the forward
-// chain do not decide either.
-type Doubt struct {
+// A ClosedHost describes what the input chains of one family mean for pods.
+type ClosedHost struct {
+	Input, Forward Chain        // The first closes the host, and the second gets our rules.
+	PodCIDR        netip.Prefix // It is the node's first one in the family.
+
+	// Ports has the host ports that the input chains close, and that the host's forward rules do not decide.
+	Ports []HostPort
+
+	// Undecided has the ports that would be open without the rules that cannot be decoded, whether or not they are mapped.
+	// UndecidedBy describes a chain that leads to such a rule.
+	Undecided   []PortRange
+	UndecidedBy string
+
+	Unread      []List // These lists do not apply to pods, or only in part.
+	OmittedBans int    // So many ranges of banned sources have not got a rule.
+}
+
+// A Chain is a base chain of the host.
+type Chain struct {
+	Tool        Tool
+	Table, Name string // As in a command of nft(8), the table begins with its family.
+}
+
+// A Tool is a program with which people change their firewall.
+type Tool int
+
+// These are the tools.
+const (
+	NFT Tool = iota
+	IPTables
+	IPTablesLegacy
+	UFW
+	Firewalld
+)
+
+// A HostPort is a port of the host that our plugins forward to a pod.
+type HostPort struct {
 	Protocol      string // such as "tcp"
 	Port, PodPort uint16
-	PodCIDR       netip.Prefix // that has the pod's IP
-	Kept          bool         // it stays open, because an earlier release had opened it
+	PodCIDR       netip.Prefix // It has the pod's IP.
+	Undecided     bool         // A rule that cannot be decoded closes it.
 }
 
-// InternetAddress returns an address that stands for strangers, and for the destinations of the default route. It is
-// not in a documentation range, because firewalls often drop those. Nothing is sent to it.
+// A PortRange includes both ends.
+type PortRange struct {
+	Protocol    string
+	First, Last uint16
+}
+
+// A List is a list of clients that a rule refers to.
+type List struct {
+	Kind  ListKind
+	Name  string
+	Table string // Only an NFTSet has one, which begins with its family.
+}
+
+// A ListKind is the place of a [List] in the kernel, in the words for a message.
+type ListKind string
+
+// These are the kinds of lists.
+const (
+	IPSet      ListKind = "ipset"
+	RecentList ListKind = "recent list"
+	NFTSet     ListKind = "nftables set"
+)
+
+// String returns the list as in "ipset banned".
+func (l List) String() string {
+	if l.Table == "" {
+		return fmt.Sprint(l.Kind, " ", l.Name)
+	}
+	return fmt.Sprint(l.Kind, " ", l.Table, " ", l.Name)
+}
+
+// InternetAddress returns an address that stands for external hosts, and for the destinations of the default route.
+// It is not in a documentation range, because firewalls often drop those. Nothing is sent to it.
 func InternetAddress(ipv4 bool) netip.Addr {
 	if ipv4 {
 		return netip.AddrFrom4([4]byte{23, 45, 67, 89})

@@ -2,6 +2,7 @@
 // nftables, iptables-nft and iptables-legacy.
 //
 // [Firewall.Evaluate] finds the rules that drop packets, at a cost that is limited on hosts with large rulesets.
-// [Firewall.Admit] adds rules that override a drop policy, for strangers only as far as the input chains accept them.
+// [Firewall.Admit] adds rules that override a drop policy, for external hosts only as far as the input chains accept
+// them.
 // [HasVirtualService] asks IPVS, which intercepts packets without any rule.
 package firewall

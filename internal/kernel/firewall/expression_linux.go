@@ -15,18 +15,26 @@ type expression struct {
 	attrs [12]nlmsg.Attrs // by their type
 }
 
-// decodeExpressions appends the expressions of a rule.
-func decodeExpressions(all []expression, rule nlmsg.Attrs) []expression {
-	for _, element := range rule.Get(unix.NFTA_RULE_EXPRESSIONS).All() {
-		x := expression{name: bytes.TrimRight(element.Get(unix.NFTA_EXPR_NAME), "\x00")}
-		for kind, value := range element.Get(unix.NFTA_EXPR_DATA).All() {
-			if int(kind) < len(x.attrs) {
-				x.attrs[kind] = value
-			}
-		}
-		all = append(all, x)
+// decodeExpressions appends the expressions in a list, such as a rule's.
+func decodeExpressions(all []expression, list nlmsg.Attrs) []expression {
+	for _, element := range list.All() {
+		all = append(all, decodeExpression(element))
 	}
 	return all
+}
+
+func decodeExpression(element nlmsg.Attrs) expression {
+	return newExpression(bytes.TrimRight(element.Get(unix.NFTA_EXPR_NAME), "\x00"), element.Get(unix.NFTA_EXPR_DATA))
+}
+
+func newExpression(name []byte, attrs nlmsg.Attrs) expression {
+	x := expression{name: name}
+	for kind, value := range attrs.All() {
+		if int(kind) < len(x.attrs) {
+			x.attrs[kind] = value
+		}
+	}
+	return x
 }
 
 func (x *expression) number(kind int) uint32 { return x.attrs[kind].Number() }
@@ -65,6 +73,10 @@ func (e *evaluation) require(m match) { e.match = both(e.match, m) }
 
 // run runs one expression. An unknown expression may have any result.
 func (e *evaluation) run(x *expression) {
+	if e.packet.ordinary != nil && e.runOrdinary(x) {
+		return
+	}
+
 	switch string(x.name) {
 	case "meta":
 		setsMark := x.attrs[unix.NFTA_META_SREG] != nil && x.number(unix.NFTA_META_KEY) == unix.NFT_META_MARK
@@ -103,7 +115,7 @@ func (e *evaluation) run(x *expression) {
 	case "queue":
 		e.target("NFQUEUE")
 	case "limit":
-		e.require(e.packet.assume(always).negateIf(x.number(unix.NFTA_LIMIT_FLAGS)&unix.NFT_LIMIT_F_INV != 0))
+		e.require(perhaps)
 	case "exthdr":
 		// Unless it only tests for an IPv6 extension header, or reads an option, the rule ends without that header.
 		e.require(min(perhaps, matches(x.number(unix.NFTA_EXTHDR_OP)+x.number(unix.NFTA_EXTHDR_FLAGS) != 0)))
@@ -214,13 +226,14 @@ func (e *evaluation) compare(register []byte, op uint32, nested []byte) match {
 
 // lookup searches a set, or a map to values or verdicts.
 func (e *evaluation) lookup(x *expression) {
-	set := x.attrs[unix.NFTA_LOOKUP_SET].Text()
+	name := x.attrs[unix.NFTA_LOOKUP_SET].Text()
+	set := e.sets.describe(name)
+	key := e.read(x.attrs[unix.NFTA_LOOKUP_SREG], set.keySize)
+
 	var value []byte
-	found := perhaps
-	if size := e.sets.keySize(set); size == 0 { // packets fill it
-		found = e.packet.assume(never)
-	} else if key := e.read(x.attrs[unix.NFTA_LOOKUP_SREG], size); key != nil {
-		value, found = e.sets.element(set, bytes.Clone(key))
+	found, isList := e.inList(name, key)
+	if !isList && key != nil && !set.isDynamic {
+		value, found = e.sets.element(name, bytes.Clone(key))
 	}
 
 	e.require(found.negateIf(x.number(unix.NFTA_LOOKUP_FLAGS)&unix.NFT_LOOKUP_F_INV != 0))

@@ -11,7 +11,7 @@ import (
 
 type Firewall struct{ Skip, Except string }
 
-type survey struct{}
+type inputCache struct{}
 
 func (f *Firewall) Evaluate(*Cache, []Packet) ([]Result, error) { return nil, errors.ErrUnsupported }
 

@@ -12,7 +12,7 @@ import (
 // target applies the target of a rule.
 func (s *step) target(name string) {
 	switch name {
-	case "REJECT", "DROP":
+	case "REJECT", "DROP", "TARPIT":
 		s.verdict = drop
 	case "DNAT", "SNAT", "MASQUERADE", "REDIRECT", "NETMAP":
 		s.verdict = translate
@@ -35,10 +35,6 @@ func (p *probe) matchExtension(name []byte, revision uint32, info []byte) match 
 		return always
 	case is("rt", 0), is("frag", 0), is("hbh", 0), is("dst", 0): // the packet has no IPv6 extension header
 		return never
-	case is("limit", 0):
-		return p.assume(always)
-	case is("set", 4) && revision >= 1: // index, dimensions, flags
-		return p.assume(never).negateIf(info[3]&1 != 0)
 	case is("conntrack", conntrackFlags+6) && revision >= 2:
 		return p.matchConntrack(info)
 	case is("state", 4):
@@ -62,6 +58,8 @@ func (p *probe) matchExtension(name []byte, revision uint32, info []byte) match 
 		return matches(p.Bridged).negateIf(info[64]&4 != 0)
 	case is("mark", 9) && !p.marked, is("connmark", 9) && !p.marked && !p.Reply: // mark, mask, invert
 		return matches(binary.NativeEndian.Uint32(info) == 0).negateIf(info[8] != 0)
+	case p.ordinary != nil:
+		return matchOrdinary(name, revision, info)
 	}
 	return perhaps
 }

@@ -164,7 +164,10 @@ func (l legacy) eachRule(entries []byte, name string, first, policy int, yield f
 
 		more := yield(func(p *probe) step {
 			if p.bounds != nil {
-				p.bounds.add(p.bounds.masked(p.bounds.source(), entry[2*l.addr:]), entry[:l.addr])
+				for _, e := range []end{source, destination} { // Their masks follow the two addresses.
+					at := int(e) * l.addr
+					p.bounds.add(p.bounds.masked(p.bounds.whole(e), entry[at+2*l.addr:]), entry[at:][:l.addr])
+				}
 				return step{match: p.matchExtensions(entry[l.matches:target])}
 			}
 

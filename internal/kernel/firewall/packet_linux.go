@@ -34,10 +34,10 @@ type probe struct {
 	getsMark, marked bool // a rule may set a mark; this pass treats the mark as unknown
 	result           Result
 
-	// These are for a [sweep]. A usual probe is of a client that is on no list and within all rate limits, and skips the
-	// other rules that cannot be decoded. With bounds, a rule only records them.
-	usual  bool
-	bounds *bounds
+	// These are for a [sweep].
+	anyDst   bool    // The destination address is unknown.
+	ordinary *bounds // With the bounds of the rule, the packet is an ordinary client's.
+	bounds   *bounds // With these, a rule only records them.
 }
 
 // A link is an interface's name and index, encoded as in nftables registers.
@@ -139,18 +139,11 @@ func (p *probe) setPeer(peer netip.Addr) {
 	}
 }
 
-// setPort sets the destination port; 0 is unknown.
-func (p *probe) setPort(port uint16) {
-	p.DstPort = port
+// setDestination sets the destination's address and port. The zero values are unknown.
+func (p *probe) setDestination(addr netip.Addr, port uint16) {
+	p.anyDst, p.DstPort = !addr.IsValid(), port
+	copy(p.header[p.addressAt(destination):], addr.AsSlice())
 	binary.BigEndian.PutUint16(p.segment[2:], port)
-}
-
-// assume returns the match of a condition that depends on the host's state: ordinary for a usual probe.
-func (p *probe) assume(ordinary match) match {
-	if p.usual {
-		return ordinary
-	}
-	return perhaps
 }
 
 // network returns a part of the IP header.
@@ -162,7 +155,7 @@ func (p *probe) network(from, to int) []byte {
 		return nil
 	}
 
-	if to > len(p.header) {
+	if to > len(p.header) || (p.anyDst && to > p.addressAt(destination)) {
 		return nil
 	}
 	return p.header[from:to]

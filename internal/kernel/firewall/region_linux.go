@@ -1,7 +1,10 @@
 package firewall
 
 import (
+	"cmp"
+	"encoding/binary"
 	"math"
+	"math/bits"
 	"net/netip"
 	"slices"
 
@@ -38,10 +41,16 @@ func (r region) at(port int) []nft.Range {
 	return r[i].sources
 }
 
-// size returns the number of ports that have any source.
-func (r region) size() (count int) {
+func (r region) equal(o region) bool {
+	return slices.EqualFunc(r, o, func(a, b band) bool { return a.ports == b.ports && slices.Equal(a.sources, b.sources) })
+}
+
+// publicPorts returns the number of ports that have most sources.
+func (r region) publicPorts() (count int) {
 	for _, b := range r {
-		count += b.last - b.first + 1
+		if isMostOfInternet(b.sources) {
+			count += b.last - b.first + 1
+		}
 	}
 	return count
 }
@@ -59,7 +68,8 @@ func (r region) extend(b band) region {
 	return append(r, b)
 }
 
-// combine applies an operation to the sources of each port.
+// combine applies an operation to the sources of each port. Many ports have the same long list of bans, so equal
+// operands share one result.
 func (r region) combine(o region, operation func(a, b []nft.Range) []nft.Range) (result region) {
 	var starts []int
 	for _, b := range slices.Concat(r, o) {
@@ -68,18 +78,54 @@ func (r region) combine(o region, operation func(a, b []nft.Range) []nft.Range) 
 	slices.Sort(starts)
 	starts = slices.Compact(starts)
 
+	known := map[[2]identity][]nft.Range{}
 	for i := 1; i < len(starts); i++ {
 		p := ports{starts[i-1], starts[i] - 1}
-		result = result.extend(band{p, operation(r.at(p.first), o.at(p.first))})
+		a, b := r.at(p.first), o.at(p.first)
+
+		key := [2]identity{identityOf(a), identityOf(b)}
+		sources, ok := known[key]
+		if !ok {
+			sources = operation(a, b)
+			known[key] = sources
+		}
+		result = result.extend(band{p, sources})
 	}
 	return result
 }
 
+// An identity is equal only for equal sources: for the same single range, or for the same slice.
+type identity struct {
+	only  nft.Range
+	start *nft.Range
+}
+
+func identityOf(sources []nft.Range) identity {
+	switch len(sources) {
+	case 0:
+		return identity{}
+	case 1:
+		return identity{only: sources[0]}
+	}
+	return identity{start: &sources[0]}
+}
+
 func (r region) plus(o region) region {
+	switch {
+	case len(r) == 0:
+		return o
+	case len(o) == 0:
+		return r
+	}
 	return r.combine(o, func(a, b []nft.Range) []nft.Range { return nft.Merge(slices.Concat(a, b)) })
 }
 
-func (r region) minus(o region) region { return r.combine(o, subtract) }
+func (r region) minus(o region) region {
+	if len(r) == 0 || len(o) == 0 {
+		return r
+	}
+	return r.combine(o, subtract)
+}
 
 func (r region) within(o region) region { return r.combine(o, intersect) }
 
@@ -118,37 +164,67 @@ func subtract(a, b []nft.Range) (left []nft.Range) {
 	return left
 }
 
-// A box is a part of a region that one rule can match.
-type box struct {
-	ports
-	sources nft.Range
+// splitAt divides all addresses of the same family as like into ranges that begin at some. It sorts those, and ignores
+// the invalid one that follows the last address.
+func splitAt(starts []netip.Addr, like netip.Addr) (all []nft.Range) {
+	rest := allSources(like)
+	slices.SortFunc(starts, netip.Addr.Compare)
+	for _, start := range starts {
+		if rest.First.Less(start) {
+			all = append(all, nft.Range{First: rest.First, Last: start.Prev()})
+			rest.First = start
+		}
+	}
+	return append(all, rest)
 }
 
-// boxes covers the region with few boxes. They may overlap, so that a source with all ports needs only one.
-func (r region) boxes() (all []box) {
-	coveredTo := map[nft.Range]int{}
-	for i, b := range r {
-		for _, sources := range b.sources {
-			if coveredTo[sources] >= b.last {
-				continue
+// prefixesOf returns the fewest prefixes that have exactly the addresses of a range.
+func prefixesOf(r nft.Range) (all []netip.Prefix) {
+	for r.First.IsValid() && !r.Last.Less(r.First) {
+		p := hostPrefix(r.First)
+		for bits := p.Bits() - 1; bits >= 0; bits-- {
+			wider := nft.RangeOf(netip.PrefixFrom(r.First, bits))
+			if wider.First != r.First || r.Last.Less(wider.Last) {
+				break
 			}
-
-			wide := box{b.ports, sources}
-			for _, following := range r[i+1:] {
-				if following.first != wide.last+1 || !contains(following.sources, sources) {
-					break
-				}
-				wide.last = following.last
-			}
-			coveredTo[sources] = wide.last
-			all = append(all, wide)
+			p = netip.PrefixFrom(r.First, bits)
 		}
+		all = append(all, p)
+		r.First = nft.RangeOf(p).Last.Next()
 	}
 	return all
 }
 
-// contains reports whether one of the merged ranges has all of r.
-func contains(ranges []nft.Range, r nft.Range) bool {
-	i, _ := slices.BinarySearchFunc(ranges, r.Last, func(o nft.Range, a netip.Addr) int { return o.Last.Compare(a) })
-	return i < len(ranges) && !r.First.Less(ranges[i].First)
+// sizeOf returns the approximate number of addresses in a range.
+func sizeOf(r nft.Range) float64 {
+	first, last := r.First.As16(), r.Last.As16()
+	low, borrow := bits.Sub64(binary.BigEndian.Uint64(last[8:]), binary.BigEndian.Uint64(first[8:]), 0)
+	high, _ := bits.Sub64(binary.BigEndian.Uint64(last[:8]), binary.BigEndian.Uint64(first[:8]), borrow)
+	return math.Ldexp(float64(high), 64) + float64(low) + 1
+}
+
+func widestFirst(a, b nft.Range) int {
+	return cmp.Or(cmp.Compare(sizeOf(b), sizeOf(a)), a.First.Compare(b.First))
+}
+
+// isMostOfInternet reports whether the sources are more than half of the global addresses. That tells a port with bans
+// from one with an allow list, which no single address can, because it may be banned itself.
+func isMostOfInternet(sources []nft.Range) bool {
+	if len(sources) == 0 {
+		return false
+	}
+
+	internet := allSources(sources[0].First)
+	if internet.First.Is6() {
+		internet = nft.RangeOf(netip.PrefixFrom(InternetAddress(false), 3))
+	}
+
+	var size float64
+	for _, r := range sources {
+		if r.Overlaps(internet) {
+			inside, _ := r.Split(internet)
+			size += sizeOf(inside)
+		}
+	}
+	return size > sizeOf(internet)/2
 }

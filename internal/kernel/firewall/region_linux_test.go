@@ -3,7 +3,6 @@ package firewall
 import (
 	"math/rand/v2"
 	"net/netip"
-	"slices"
 	"testing"
 
 	"github.com/stretchr/testify/require"
@@ -32,17 +31,14 @@ func TestRegionsAreSets(t *testing.T) {
 
 	for range 500 {
 		a, b := some(), some()
-		plus, minus, within, boxes := a.plus(b), a.minus(b), a.within(b), a.boxes()
+		plus, minus, within := a.plus(b), a.minus(b), a.within(b)
 
 		for cell := range size * size {
 			port, source := 1+cell/size, address(1+cell%size)
 			has := func(r region) bool { return nft.Covers(r.at(port), source) }
-			boxed := slices.ContainsFunc(boxes, func(x box) bool {
-				return x.first <= port && port <= x.last && x.sources.Contains(source)
-			})
 
-			want := [4]bool{has(a) || has(b), has(a) && !has(b), has(a) && has(b), has(a)}
-			require.Equal(t, want, [4]bool{has(plus), has(minus), has(within), boxed}, "%v and %v", a, b)
+			want := [3]bool{has(a) || has(b), has(a) && !has(b), has(a) && has(b)}
+			require.Equal(t, want, [3]bool{has(plus), has(minus), has(within)}, "%v and %v", a, b)
 		}
 	}
 }

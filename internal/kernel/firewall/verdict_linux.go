@@ -5,6 +5,7 @@ import (
 	"math/big"
 	"net/netip"
 	"slices"
+	"strings"
 
 	"golang.org/x/sys/unix"
 
@@ -35,6 +36,20 @@ type baseChain struct {
 	// rules calls yield for the rules of a chain of the same table, until it returns false.
 	// A rule is valid only during the call.
 	rules func(chain string, yield func(rule) bool) error
+}
+
+// describe names the chain and the tool for its rules.
+func (b baseChain) describe() Chain {
+	c := Chain{Tool: NFT, Table: nft.FamilyName(b.family) + " " + b.table, Name: b.start}
+	switch ofIPTables := b.family != unix.NFPROTO_INET && b.table == "filter" && b.start == strings.ToUpper(b.start); {
+	case b.legacy:
+		c.Tool = IPTablesLegacy
+	case b.table == "firewalld":
+		c.Tool = Firewalld
+	case ofIPTables:
+		c.Tool = IPTables
+	}
+	return c
 }
 
 // sees reports whether a packet traverses the chain.

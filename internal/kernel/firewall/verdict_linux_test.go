@@ -17,7 +17,7 @@ import (
 )
 
 // load returns a namespace with the rules that a tool reads from its input.
-func load(t *testing.T, tool, rules string) *netns.NS {
+func load(t testing.TB, tool, rules string) *netns.NS {
 	t.Helper()
 	testenv.NetAdmin(t)
 
@@ -28,7 +28,7 @@ func load(t *testing.T, tool, rules string) *netns.NS {
 	return ns
 }
 
-func feed(t *testing.T, ns *netns.NS, tool, rules string) {
+func feed(t testing.TB, ns *netns.NS, tool, rules string) {
 	t.Helper()
 	words := strings.Fields(tool)
 	command := exec.Command(testenv.Tool(t, words[0]), words[1:]...)

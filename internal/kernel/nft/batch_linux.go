@@ -77,6 +77,9 @@ func (b *Batch) Declare(t Table) {
 // DeleteTable deletes the table, which must exist.
 func (b *Batch) DeleteTable() { b.add(unix.NFT_MSG_DELTABLE, 0) }
 
+// AddChain creates a chain without a hook, unless it exists.
+func (b *Batch) AddChain(name string) { b.addChain(0, name, Hook{}) }
+
 func (b *Batch) addChain(flags uint16, name string, h Hook) {
 	var base []byte
 	if h != (Hook{}) {
@@ -104,10 +107,19 @@ func (b *Batch) setRules(chain string, rules []Rule) {
 // AddRules appends rules to a chain.
 func (b *Batch) AddRules(chain string, rules ...Rule) {
 	for _, r := range rules {
-		b.add(unix.NFT_MSG_NEWRULE, unix.NLM_F_CREATE|unix.NLM_F_APPEND, nlmsg.Text(unix.NFTA_RULE_CHAIN, chain),
-			nlmsg.Nest(unix.NFTA_RULE_EXPRESSIONS, r.expressions),
-			nlmsg.Bytes(unix.NFTA_RULE_USERDATA, comment(r.Comment)))
+		b.addRule(unix.NLM_F_APPEND, chain, r, nil)
 	}
+}
+
+// InsertRule adds a rule before the one with a handle.
+func (b *Batch) InsertRule(chain string, before uint64, r Rule) {
+	b.addRule(0, chain, r, nlmsg.Bytes(unix.NFTA_RULE_POSITION, binary.BigEndian.AppendUint64(nil, before)))
+}
+
+func (b *Batch) addRule(flags uint16, chain string, r Rule, position []byte) {
+	b.add(unix.NFT_MSG_NEWRULE, unix.NLM_F_CREATE|flags, nlmsg.Text(unix.NFTA_RULE_CHAIN, chain), position,
+		nlmsg.Nest(unix.NFTA_RULE_EXPRESSIONS, r.expressions),
+		nlmsg.Bytes(unix.NFTA_RULE_USERDATA, comment(r.Comment)))
 }
 
 // DeleteRule deletes a rule that was read.

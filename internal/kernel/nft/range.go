@@ -1,6 +1,8 @@
 package nft
 
 import (
+	"bytes"
+	"cmp"
 	"net/netip"
 	"slices"
 
@@ -67,4 +69,28 @@ func RangeKeys(ranges []Range, bits int) (keys []Key) {
 		}
 	}
 	return keys
+}
+
+// DecodeRanges converts the elements of an interval set. A range has an element for its first address and one just past
+// its last, unless it ends at the family's last address.
+func DecodeRanges(elements []Element) (all []Range) {
+	slices.SortFunc(elements, func(a, b Element) int {
+		if order := bytes.Compare(a.Key, b.Key); order != 0 || !a.Behind {
+			return cmp.Or(order, 1)
+		}
+		return -1 // a range ends at the start of the next one
+	})
+
+	for i, e := range elements {
+		first, _ := netip.AddrFromSlice(e.Key)
+		last := inet.Last(netip.PrefixFrom(first, 0))
+		if i+1 < len(elements) && elements[i+1].Behind {
+			behind, _ := netip.AddrFromSlice(elements[i+1].Key)
+			last = behind.Prev()
+		}
+		if !e.Behind {
+			all = append(all, Range{First: first, Last: last})
+		}
+	}
+	return all
 }

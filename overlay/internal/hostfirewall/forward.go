@@ -10,8 +10,6 @@ import (
 	"sync/atomic"
 	"time"
 
-	"github.com/cnikit/cnikit/internal/advice"
-	"github.com/cnikit/cnikit/internal/codes"
 	"github.com/cnikit/cnikit/internal/kernel/firewall"
 	"github.com/cnikit/cnikit/internal/kernel/netns"
 	"github.com/cnikit/cnikit/internal/kernel/nft"
@@ -225,58 +223,6 @@ func (f *Forwarding) Openings() []firewall.Opening {
 	f.mu.Lock()
 	defer f.mu.Unlock()
 	return f.cache.Opened
-}
-
-// Findings describes the last observation or call of [Inspector.Obstacles]. It does no I/O.
-func (f *Forwarding) Findings() (found reconcile.Findings) {
-	for _, o := range f.Openings() {
-		found = append(found, openedNote(o))
-
-		for _, d := range o.Doubts {
-			warning := doubtWarning(o.Chain, d)
-			found = append(found, warning)
-			if d.Kept {
-				warning.Level = reconcile.Blocker
-				found = append(found, warning)
-			}
-		}
-	}
-	return found
-}
-
-const forwardAdvice = "see " + advice.RepoURL + "docs/run/prepare-hosts.md#forward-with-the-policy-drop"
-
-func openedNote(o firewall.Opening) reconcile.Finding {
-	note := reconcile.Finding{Level: reconcile.Note, Code: codes.FirewallOpened, Subject: o.Chain}
-	note.Message = "the network's rules override the drop policy of " + o.Chain
-	if !o.Closed {
-		note.Message += "; the host accepts incoming connections, so other hosts can also reach pods, host ports and " +
-			"NodePorts unless a rule in that chain drops them"
-		note.Fix = "if they should be closed, " + forwardAdvice
-		return note
-	}
-
-	note.Message += " for the cluster's own traffic; other hosts reach host ports only as far as the input chains allow"
-	note.Fix = "to open a NodePort, run `ufw allow NODE_PORT/tcp`; a load balancer's IP needs the same for its port " +
-		"with IPVS, or `ufw route allow proto tcp to POD_RANGE port POD_PORT` in kube-proxy's nftables mode; " +
-		"its iptables mode opens most of them before ufw can refuse; " + forwardAdvice
-	return note
-}
-
-func doubtWarning(chain string, d firewall.Doubt) reconcile.Finding {
-	port := fmt.Sprintf("%d/%s", d.Port, d.Protocol)
-	effect := "so " + chain + " drops the connections in doubt"
-	if d.Kept {
-		effect = "so it stays open in " + chain + ", but only until its pod or the firewall restarts"
-	}
-
-	return reconcile.Finding{
-		Code: codes.HostPortUndecided, Subject: port,
-		Message: "cannot tell whom the host's input chains admit to the host port " + port +
-			", as with a rate limit or an ipset, " + effect,
-		Fix: fmt.Sprintf("decide with a forward rule for the pod's port, such as "+
-			"`ufw route allow proto %s to %s port %d`, or the same with limit or deny", d.Protocol, d.PodCIDR, d.PodPort),
-	}
 }
 
 // Apply implements [reconcile.Store].

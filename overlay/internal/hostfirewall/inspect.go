@@ -210,10 +210,12 @@ func (s *Inspector) podObstacles(all *paths, results []firewall.Result, pending 
 		case admitsSomePorts:
 			level = reconcile.Advisory
 			fix = "unless that is intended, " + fix
-		case slices.Equal(cut[c], []string{toHostPorts}) && len(s.forwarding.Openings()) > 0: // as on any closed host
+		case slices.Equal(cut[c], []string{toHostPorts}) && len(s.forwarding.Openings()) > 0:
+			if c.Amendable { // The findings of the forward rules name the closed ports.
+				continue
+			}
 			level = reconcile.Advisory
-			fix = "unless that is intended, accept incoming connections to the host ports, as with `ufw allow PORT/tcp`, " +
-				"or forwarded packets to the pods' container ports"
+			fix = "unless that is intended, accept forwarded packets to the pods' container ports"
 		case slices.Equal(cut[c], []string{fromBoundSockets}):
 			level = reconcile.Advisory
 			fix = "few programs do that; if yours do, accept packets that the host forwards from " + all.tunnel

@@ -3,6 +3,7 @@ package firewall
 import (
 	"encoding/binary"
 	"fmt"
+	"net"
 	"net/netip"
 	"strings"
 
@@ -13,22 +14,25 @@ import (
 	"github.com/cnikit/cnikit/internal/kernel/ruleset"
 )
 
-// An acceptRule is one of our rules in a forward chain of the host. Its zero fields match all packets.
+// A forwardRule is one of our rules in a forward chain of the host, or in one of our chains behind it. Its zero fields
+// match all packets, and its zero verdict accepts them.
 //
 // iptables-nft refuses a whole table in which a rule has a set, and any mark may be the host's. So each range of
 // addresses gets a rule of its own.
-type acceptRule struct {
+type forwardRule struct {
 	in, out string
 	from    nft.Range
 	to      netip.Prefix
+	podPort uint16
 	state   connState
 
 	// These are of the connection before DNAT.
-	at       netip.Addr
+	at       netip.Prefix
 	protocol byte
 	ports    ports
 
-	label string // begins the comment, and survives when the rest is shortened
+	verdict verdict
+	chain   int // A jump leads to our chain with this index.
 }
 
 // A connState is a condition on a packet's connection.
@@ -43,7 +47,7 @@ const (
 const maxComment = 127
 
 // comment describes all conditions, because the rules are compared by their comments.
-func (r acceptRule) comment(owner string, family int, table byte) string {
+func (r forwardRule) comment(owner string, family int, table byte) string {
 	var words []string
 	add := func(present bool, format string, values ...any) {
 		if present {
@@ -63,28 +67,21 @@ func (r acceptRule) comment(owner string, family int, table byte) string {
 	}
 	add(r.in != "", "on %s", r.in)
 	add(r.to.IsValid(), "to %v", r.to)
+	add(r.podPort != 0, "port %d", r.podPort)
 	add(r.out != "", "to %s", r.out)
+	add(r.verdict == drop, "is banned")
+	add(r.verdict == back, "returns")
+	add(r.verdict == jump, "goes to chain %d", r.chain)
 
-	start := owner + " " + r.label
+	start := owner + " "
 	return start + ruleset.Short(strings.ReplaceAll(strings.Join(words, " "), `"`, "'"), maxComment-len(start))
 }
 
 func formatRange(r nft.Range) string {
-	if p, ok := prefixOf(r); ok {
-		return p.String()
+	if all := prefixesOf(r); len(all) == 1 {
+		return all[0].String()
 	}
 	return r.String()
-}
-
-// prefixOf returns the prefix that has exactly the addresses of a range.
-func prefixOf(r nft.Range) (netip.Prefix, bool) {
-	for bits := r.First.BitLen(); bits >= 0; bits-- {
-		p := netip.PrefixFrom(r.First, bits)
-		if whole := nft.RangeOf(p); whole.First != r.First || !whole.Last.Less(r.Last) {
-			return p, whole == r
-		}
-	}
-	return netip.Prefix{}, false
 }
 
 // A dialect is the form of the rules in one chain.
@@ -93,8 +90,8 @@ type dialect struct {
 	iptables bool // write the form that all versions of iptables-nft read, with its extensions
 }
 
-// encode returns the rule for a family, which is an index into [ruleset.Families].
-func (r acceptRule) encode(comment string, family int, d dialect) nft.Rule {
+// encode returns the rule for a family, which is an index into [ruleset.Families]. A jump leads to target.
+func (r forwardRule) encode(comment, target string, family int, d dialect) nft.Rule {
 	f := ruleset.Families()[family]
 	var all []nft.Expr
 	add := func(present bool, condition func() nft.Expr) {
@@ -111,7 +108,19 @@ func (r acceptRule) encode(comment string, family int, d dialect) nft.Rule {
 	add(r.from.First.IsValid(), func() nft.Expr { return d.matchSources(f, r.from) })
 	add(r.state != "" && d.iptables, r.conntrackExtension)
 	add(r.state != "" && !d.iptables, r.conntrackExpressions)
-	return nft.NewRule(comment, append(all, nft.Counter(), nft.Accept())...)
+	return nft.NewRule(comment, append(all, nft.Counter(), r.encodeVerdict(target))...)
+}
+
+func (r forwardRule) encodeVerdict(target string) nft.Expr {
+	switch r.verdict {
+	case drop:
+		return nft.Drop()
+	case back:
+		return nft.Return()
+	case jump:
+		return nft.Jump(target)
+	}
+	return nft.Accept()
 }
 
 func matchLink(f nft.Field, name string) nft.Expr {
@@ -122,8 +131,8 @@ func matchLink(f nft.Field, name string) nft.Expr {
 }
 
 func (d dialect) matchSources(f ruleset.Family, r nft.Range) nft.Expr {
-	if p, ok := prefixOf(r); ok {
-		return nft.Within(f.Source, p)
+	if all := prefixesOf(r); len(all) == 1 {
+		return nft.Within(f.Source, all[0])
 	}
 	if !d.iptables {
 		return nft.Between(f.Source, r.First.AsSlice(), r.Last.AsSlice())
@@ -137,10 +146,11 @@ func (d dialect) matchSources(f ruleset.Family, r nft.Range) nft.Expr {
 }
 
 // conntrackExtension returns the conditions on the connection as "-m conntrack".
-func (r acceptRule) conntrackExtension() nft.Expr {
+func (r forwardRule) conntrackExtension() nft.Expr {
 	// These are offsets and flags of a struct xt_conntrack_mtinfo3.
 	const address, mask, firstPort, states, lastPort = 32, 48, 140, conntrackFlags + 4, 156
-	const byState, byAddress, byPort, dnat = 1, 1 << 3, 1 << 9, 1 << 7
+	const firstPodPort, lastPodPort = 142, 158 // The pod's port is the source port of replies.
+	const byState, byAddress, byPort, byPodPort, dnat = 1, 1 << 3, 1 << 9, 1 << 10, 1 << 7
 
 	info := make([]byte, 168)
 	put := func(offset, value int) { binary.NativeEndian.PutUint16(info[offset:], uint16(value)) }
@@ -149,13 +159,18 @@ func (r acceptRule) conntrackExtension() nft.Expr {
 	put(states, map[connState]int{replies: ctEstablished | ctRelated, translated: dnat}[r.state])
 	if r.at.IsValid() {
 		flags |= byAddress
-		copy(info[address:], r.at.AsSlice())
-		copy(info[mask:], allSources(r.at).Last.AsSlice())
+		copy(info[address:], r.at.Addr().AsSlice())
+		copy(info[mask:], net.CIDRMask(r.at.Bits(), r.at.Addr().BitLen()))
 	}
 	if r.protocol != 0 && r.ports != allPorts() {
 		flags |= byPort
 		put(firstPort, r.ports.first)
 		put(lastPort, r.ports.last)
+	}
+	if r.podPort != 0 {
+		flags |= byPodPort
+		put(firstPodPort, int(r.podPort))
+		put(lastPodPort, int(r.podPort))
 	}
 
 	put(conntrackFlags, flags)
@@ -163,7 +178,7 @@ func (r acceptRule) conntrackExtension() nft.Expr {
 }
 
 // conntrackExpressions returns the conditions on the connection as nft(8) writes them.
-func (r acceptRule) conntrackExpressions() nft.Expr {
+func (r forwardRule) conntrackExpressions() nft.Expr {
 	if r.state == replies {
 		return nft.Has(nft.State, ctEstablished|ctRelated)
 	}
@@ -171,14 +186,19 @@ func (r acceptRule) conntrackExpressions() nft.Expr {
 	all := nft.Has(nft.Status, ctDNAT)
 	if r.at.IsValid() {
 		field := nft.OriginalDest6
-		if r.at.Is4() {
+		if r.at.Addr().Is4() {
 			field = nft.OriginalDest4
 		}
-		all = append(all, nft.Is(field, r.at.AsSlice()...)...)
+		at := nft.RangeOf(r.at)
+		all = append(all, nft.Between(field, at.First.AsSlice(), at.Last.AsSlice())...)
 	}
+
+	port := func(number int) []byte { return binary.BigEndian.AppendUint16(nil, uint16(number)) }
 	if r.protocol != 0 && r.ports != allPorts() {
-		port := func(number int) []byte { return binary.BigEndian.AppendUint16(nil, uint16(number)) }
 		all = append(all, nft.Between(nft.OriginalPort, port(r.ports.first), port(r.ports.last))...)
+	}
+	if r.podPort != 0 {
+		all = append(all, nft.Is(nft.Port, port(int(r.podPort))...)...)
 	}
 	return all
 }
