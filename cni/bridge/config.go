@@ -31,12 +31,14 @@ type Config struct {
 	// for the families in which the IPAM plugin gave none.
 	IsDefaultGateway bool `json:"isDefaultGateway"`
 
-	// ForceAddress lets the plugin remove addresses from the bridge that cannot stay
-	// beside the gateway addresses. Without it they are an error. The kernel removes the
-	// routes that depend on such an address with it: those through a gateway of its
-	// subnet, and those with it as source. An ADD that fails later puts the address back,
-	// but neither these routes nor the address's label, lifetime or peer. Use it for
-	// bridges whose addresses nothing else relies on.
+	// ForceAddress lets the plugin remove addresses from the bridge that conflict with a
+	// gateway that it has to add. Without it they are an error. It also removes the IPv4
+	// subnets that the bridge had before its gateways. ADD logs each address.
+	//
+	// The kernel removes the routes that depend on such an address with it: those through a
+	// gateway of its subnet, and those with it as source. An ADD that fails later puts the
+	// address back, but neither these routes nor the address's label, lifetime or peer. Use
+	// it for bridges whose addresses nothing else relies on.
 	//
 	// The gateways of the other ranges of a range set always stay.
 	ForceAddress bool `json:"forceAddress"`

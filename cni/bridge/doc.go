@@ -111,9 +111,9 @@
 // even with forceAddress.
 //
 // After you add a range, running containers reach it by their default route, and ipMasq masquerades that traffic. After
-// you remove one, its gateway stays until forceAddress or an agent removes it. ADD warns about it, and fails if it has
-// to add a gateway next to it. A further address in the subnet of a gateway that the bridge has, as for a service of
-// the host, is no conflict.
+// you remove one, its gateway stays until an agent removes it, or forceAddress if it is older than the other gateways.
+// ADD warns about it, and without forceAddress fails if it has to add a gateway next to it. A further address for a
+// service of the host is no conflict, if it is a /32 beside a gateway that the bridge has, or in that gateway's subnet.
 //
 // [reference]: https://github.com/cnikit/cnikit/blob/main/docs/reference/plugins.md
 package bridge

@@ -20,13 +20,17 @@ func (a *attachment) addGateways(bridge netif.Link) (netif.AddressChange, error)
 
 	wanted := a.Layout.GatewaysBeside(has)
 	change, err := a.gateway.SetGateways(wanted, a.config.ForceAddress)
-	if err != nil || a.config.ForceAddress || !ownBridge(bridge) {
+	if err != nil {
 		return change, err
 	}
 
-	// A range was removed, or an agent has added one before the runtime has read the new configuration.
 	for _, addr := range has {
-		if addr.Addr().Is4() && !inet.AnyCovers(wanted, addr) {
+		isOtherSubnet := addr.Addr().Is4() && !addr.IsSingleIP() && !inet.AnyCovers(wanted, addr)
+		switch {
+		case slices.Contains(change.Removed, addr):
+			a.Log.Warn("forceAddress has removed an address", "interface", a.config.gatewayName(), "address", addr)
+		case isOtherSubnet && ownBridge(bridge):
+			// A range was removed, or an agent has added one before the runtime has read the new configuration.
 			a.Log.Warn("the bridge has an address of a range that is not configured", "address", addr)
 		}
 	}

@@ -44,24 +44,31 @@ func (e *AddressInUse) Error() string {
 func planGateways(link string, has, wanted []netip.Prefix, force bool) (AddressChange, error) {
 	var change AddressChange
 	present, isWanted := setOf(has), setOf(wanted)
+
+	// The kernel lists IPv4 subnets in the order in which the interface got them.
+	firstGateway := slices.IndexFunc(has, func(p netip.Prefix) bool { return isWanted[p] && p.Addr().Is4() })
+	isFormer := func(old netip.Prefix) bool {
+		inSubnet := func(p netip.Prefix) bool { return p.Masked() == old.Masked() }
+		return old.Addr().Is4() && slices.IndexFunc(has, inSubnet) < firstGateway
+	}
+
 	for _, old := range has {
-		// A further address in the subnet of a gateway that is there, as for a service, takes no route from it.
+		// A further address for a service takes no route from a gateway that is there, if it is in the subnet of that
+		// gateway or has none of its own.
 		isBeside := func(gateway netip.Prefix) bool { return inet.Covers(gateway, old) && present[gateway] }
-		if isWanted[old] || slices.ContainsFunc(wanted, isBeside) {
+		isAlias := firstGateway >= 0 && old.Addr().Is4() && old.IsSingleIP()
+		if isWanted[old] || isAlias || slices.ContainsFunc(wanted, isBeside) {
 			continue
 		}
 
-		for _, gateway := range wanted {
-			if !conflictsWithGateway(old, gateway) {
-				continue
-			}
-			if force {
-				change.Removed = append(change.Removed, old)
-				break
-			}
-			if !present[gateway] {
-				return AddressChange{}, &AddressConflict{Link: link, Has: old, Wanted: gateway}
-			}
+		blocked := slices.IndexFunc(wanted, func(gateway netip.Prefix) bool {
+			return !present[gateway] && conflictsWithGateway(old, gateway)
+		})
+		switch {
+		case blocked >= 0 && !force:
+			return AddressChange{}, &AddressConflict{Link: link, Has: old, Wanted: wanted[blocked]}
+		case blocked >= 0, force && isFormer(old):
+			change.Removed = append(change.Removed, old)
 		}
 	}
 

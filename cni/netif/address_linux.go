@@ -42,10 +42,12 @@ func (i Interface) AddAddressesWith(o AddressOptions, addrs ...netip.Prefix) err
 // SetGateways adds the gateway addresses to the interface, usually a bridge, and returns
 // the changes. If SetGateways fails, the addresses are unchanged.
 //
-// An IPv4 gateway conflicts with every other IPv4 address, and an IPv6 gateway with an address whose subnet overlaps.
-// force removes such an address. Without force it is an error of type [*AddressConflict], if the gateway has to be
-// added. Addresses of link scope never conflict, nor do those in the subnet of a gateway that the interface already
-// has.
+// An IPv4 gateway that has to be added conflicts with every other IPv4 address, and an IPv6 one with an address whose
+// subnet overlaps. That is an error of type [*AddressConflict], unless force is set and removes the address. force also
+// removes the IPv4 subnets that the interface had before its gateways, but none that it got afterwards.
+//
+// Addresses of link scope never conflict. Neither do those in the subnet of a gateway that the interface already has,
+// or a /32 beside an IPv4 gateway.
 func (i Interface) SetGateways(gateways []netip.Prefix, force bool) (AddressChange, error) {
 	link, change, err := i.planGateways(gateways, force)
 	if err != nil || change.Empty() {

@@ -68,8 +68,31 @@ func TestPlanGateways(t *testing.T) {
 			wanted: []string{"10.1.0.1/24", "fd00::1/64"}, added: []string{"fd00::1/64"},
 		},
 		{
-			rule: "force removes another subnet beside a present gateway", has: []string{"10.1.0.1/24", "10.9.0.1/24"},
-			wanted: []string{"10.1.0.1/24"}, force: true, removed: []string{"10.9.0.1/24"},
+			rule: "force leaves what was added to a present gateway", force: true,
+			has:    []string{"10.1.0.1/24", "198.51.100.53/32", "10.9.0.1/24", "fd00::2/48", "fd00::1/64"},
+			wanted: []string{"10.1.0.1/24", "fd00::1/64"},
+		},
+		{
+			rule: "force leaves it when the other family gets its gateway", has: []string{"10.1.0.1/24", "10.9.0.1/24"},
+			wanted: []string{"10.1.0.1/24", "fd00::1/64"}, force: true, added: []string{"fd00::1/64"},
+		},
+		{
+			rule: "force removes a subnet that is older than a present gateway", force: true,
+			has:    []string{"198.51.100.53/32", "10.9.0.1/24", "10.1.0.1/24", "10.8.0.1/24", "10.9.0.53/24"},
+			wanted: []string{"10.1.0.1/24"}, removed: []string{"10.9.0.1/24", "10.9.0.53/24"},
+		},
+		{
+			rule: "a single address stays when a second range gets its gateway", force: true,
+			has:    []string{"10.1.0.1/24", "198.51.100.53/32"},
+			wanted: []string{"10.2.0.1/24", "10.1.0.1/24"}, added: []string{"10.2.0.1/24"},
+		},
+		{
+			rule: "a single address conflicts with the first gateway", has: []string{"198.51.100.53/32"},
+			wanted: []string{"10.1.0.1/24"}, conflict: "198.51.100.53/32",
+		},
+		{
+			rule: "without force an older subnet stays", has: []string{"10.9.0.1/24", "10.1.0.1/24"},
+			wanted: []string{"10.1.0.1/24"},
 		},
 		{rule: "force removes conflicting addresses", has: []string{"10.9.0.1/24", "10.1.0.7/24", "fd09::1/64"},
 			wanted: []string{"10.1.0.1/24", "fd00::1/64"}, force: true,
