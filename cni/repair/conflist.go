@@ -18,6 +18,7 @@ import (
 // have in common with it.
 type plugin struct {
 	bridge.Config
+	text   json.RawMessage
 	kind   string // the key "type"
 	ipam   ipamplugin.Config
 	ranges []ipamplugin.Range // empty if the conflist does not have all of them
@@ -33,7 +34,7 @@ func pluginsOf(conflist []byte) (all []plugin) {
 	}
 
 	for _, text := range list.Plugins {
-		var p plugin
+		p := plugin{text: text}
 		var common struct {
 			ipamplugin.Config
 			Type         string

@@ -17,6 +17,9 @@
 // ADD. It does not store anything: the conflist, the leases and the pods' namespaces have the facts after a restart.
 // For the reference bridge plugin, it only changes the MTU, protects the pods' ports and warns about faults.
 //
+// [Keeper.Findings] runs STATUS of our bridge or ptp in the agent's process, because a failure takes the node out of
+// service. It leaves out the delegates and the agent's own readiness, and costs a few netlink requests.
+//
 // To restore a lost ptp route after a restart, it takes the pod IP from the leases of ipam/plugin or host-local.
 // Without a lease it takes the pod's only address of that family in the node's ranges, and warns if there are several,
 // or none, as when a sandbox such as gVisor has moved them out of the namespace.

@@ -86,6 +86,31 @@ func TestARecreatedBridgeHasAllItsSettings(t *testing.T) {
 	}
 }
 
+// A VM's tap device may have a lower MTU than the pods.
+func TestABridgeThatFailsStatusIsReported(t *testing.T) {
+	t.Parallel()
+	h := newHost(t, nodeA())
+	h.startReady(t, h.pluginFlags(t)...)
+	h.addPod(t, "pod")
+
+	h.do(t, "ip link add narrow mtu 1400 master cni0 type vxlan id 1 dstport 1")
+	require.Error(t, h.runtimeStatus(t))
+	unavailable := finding{Code: codes.PluginUnavailable, Subject: "cnikit-bridge", Text: []string{"narrow", "1400"}}
+	h.awaitOnlyFindings(t, unavailable)
+	h.awaitSocket(t)
+	h.check(t, exitFindings).require(t, "fail", "bridge", unavailable)
+
+	// The conflist of a new agent may be the cause, so the rollout must not go on.
+	h.stop(t)
+	h.do(t, "rm "+h.statusFile())
+	h.startReady(t, h.pluginFlags(t)...)
+	h.awaitStatus(t, func(r report) bool { return unavailable.in(findingsAt(r.Findings, "blocker")) })
+
+	h.do(t, "ip link set narrow mtu 1500")
+	h.awaitNoFindings(t)
+	require.NoError(t, h.runtimeStatus(t))
+}
+
 // A bridge of the reference plugin does not have our mark.
 func TestABridgeOfAnotherPluginIsReported(t *testing.T) {
 	t.Parallel()

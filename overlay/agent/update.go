@@ -305,8 +305,13 @@ func (a *agent) blockers(r *status.Report, found reconcile.Findings) reconcile.F
 }
 
 // hostBlockers returns the faults that fail an ADD, or that would on a node without the files of an earlier agent.
-func (a *agent) hostBlockers(facts status.Facts, links []netif.Link) reconcile.Findings {
+func (a *agent) hostBlockers(facts status.Facts, links []netif.Link, ofPods reconcile.Findings) reconcile.Findings {
 	found := append(a.files.Blockers(), facts.Failures()...)
+	for _, f := range ofPods {
+		if f.Code == codes.PluginUnavailable {
+			found = append(found, f)
+		}
+	}
 	if a.needsNotices() {
 		found = append(found, a.faults.Of(servePart)...)
 	}

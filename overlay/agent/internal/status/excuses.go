@@ -55,7 +55,7 @@ func (e *Excuses) SetBlockers(r, before *Report, blockers reconcile.Findings) {
 // isOfHost reports whether a blocker can arise without a change of the agent, and says nothing about its health.
 func isOfHost(f reconcile.Finding) bool {
 	switch f.Code {
-	case codes.PluginMissing, codes.LoopbackMissing, codes.BridgeInUse, codes.BrNetfilterMissing:
+	case codes.PluginMissing, codes.PluginUnavailable, codes.LoopbackMissing, codes.BridgeInUse, codes.BrNetfilterMissing:
 		return true
 	}
 	return false
