@@ -42,6 +42,10 @@
 // claim. Its rules apply only to ports in one interface group, so the pods of an older release, which never sets that
 // group, ignore a leftover table.
 //
+// When a pod is gone, another may already be using its MAC addresses, as a restarted VM does. The keeper then deletes
+// the node's neighbor entries for the addresses that the bridge doesn't know, and asks for the IPs that may have moved
+// to one, so that the bridge learns their new port.
+//
 // A port is a pod's if it has an owner's alias, or leads to a namespace with a leased IP. If the conflist has another
 // project's plugin, a name that begins with "veth" also counts. All other ports stay as they are.
 //

@@ -27,6 +27,9 @@ const (
 
 	// addressPause is the delay before a second look at a port whose pod had no IPs yet. They come without an event.
 	addressPause = time.Second
+
+	// searchPause is the least time between two searches, which limits their cost while a node is drained.
+	searchPause = time.Second
 )
 
 // bridgeFamily is NFPROTO_BRIDGE, which x/sys has only for Linux.
@@ -43,6 +46,8 @@ type neighbors struct {
 	unsupported atomic.Pointer[error]      // why the kernel refuses the table
 	outdated    atomic.Bool                // the table may have changed, other than by the elements of new pods
 	unsettled   atomic.Bool                // a port may be a pod whose IPs are still to come
+
+	searches chan search // holds the one that waits
 
 	mu      sync.Mutex
 	watched map[int]string // by index: the bridge, with the empty name, and the links that may be its pods
@@ -64,6 +69,7 @@ type exposure struct {
 func newNeighbors(c Config) *neighbors {
 	n := &neighbors{
 		config: c, table: nft.NewKeeper("", bridgeFamily, neighbor.TableName(c.Network)), changed: map[int]bool{},
+		searches: make(chan search, 1),
 	}
 	n.table.TrustSignatures()
 	n.Table = reconcile.NewTable("bridge ports", neighborStore{n}, reconcile.TableOptions[string, exposure]{
@@ -105,13 +111,26 @@ func (n *neighbors) watch(ctx context.Context, trigger func()) error {
 		wait.Notify(pending)
 	}
 
-	err := wait.Together(ctx, watchLinks,
+	err := wait.Together(ctx, watchLinks, n.runSearches,
 		func(ctx context.Context) error { return n.table.Watch(ctx, tableChanged) },
 		func(ctx context.Context) error { return n.triggerAfter(ctx, pending, trigger) })
 	if err != nil {
 		return fmt.Errorf("watch the ports of %s: %w", n.config.Bridge, err)
 	}
 	return nil
+}
+
+// runSearches runs the searches that the looks request. It returns nil when ctx ends.
+func (n *neighbors) runSearches(ctx context.Context) error {
+	for {
+		select {
+		case <-ctx.Done():
+			return nil
+		case s := <-n.searches:
+			_ = s.run(ctx, n.config.Bridge) // without it, the clients ask again by themselves within a minute
+			wait.Sleep(ctx, searchPause)
+		}
+	}
 }
 
 // note records the links that need another look, and reports whether there are any.

@@ -6,8 +6,6 @@ import (
 	"fmt"
 	"slices"
 
-	"github.com/vishvananda/netlink"
-
 	"github.com/cnikit/cnikit/internal/kernel/neighbor"
 	"github.com/cnikit/cnikit/internal/kernel/nl"
 )
@@ -159,32 +157,19 @@ func (b *bridgeLook) stopFlooding(ports []*podPort) {
 		return
 	}
 
-	b.changes = append(b.changes, change{exposure{text: "the node may rely on flooding"}, b.forgetUnknownNeighbors})
+	forget := func() error {
+		known, err := knownMACs(b.conn, b.bridge)
+		if err == nil {
+			_, err = forgetUnknownNeighbors(b.conn, b.gatewayLinks, known)
+		}
+		return err
+	}
+	b.changes = append(b.changes, change{exposure{text: "the node may rely on flooding"}, forget})
+
 	for _, p := range ports {
 		stop := func() error { return b.conn.SetFlooding(p.device(), false) }
 		b.changes = append(b.changes, change{exposure{text: p.link.Name + " gets flooded frames"}, stop})
 	}
-}
-
-// forgetUnknownNeighbors deletes the node's stale neighbor entries whose MAC address the bridge has forgotten. Such an
-// address may be behind a pod. The next packet then waits for a broadcast, instead of being lost.
-func (b *bridgeLook) forgetUnknownNeighbors() error {
-	entries, err := neighbor.Entries(b.conn, b.bridge)
-	if err != nil {
-		return err
-	}
-	known := make(map[string]bool, len(entries))
-	for _, e := range entries {
-		known[string(e.MAC[:])] = true
-	}
-
-	all, _ := b.conn.Neighbors(b.bridge, netlink.FAMILY_ALL) // an entry that is missed fails within seconds
-	for _, n := range all {
-		if n.State == netlink.NUD_STALE && !known[string(n.HardwareAddr)] {
-			err = errors.Join(err, b.conn.DelNeighbor(&n))
-		}
-	}
-	return err
 }
 
 // protectPorts pins the MAC addresses of pods whose ports have rejoined the bridge, and stops the flooding to them. A

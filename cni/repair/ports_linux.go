@@ -40,12 +40,13 @@ type bridgeLook struct {
 	view     *nl.View
 	recorded map[string][]netip.Addr // in the table, by the name of the port
 
-	links     []netlink.Link
-	bridge    int                  // the index
-	pods      []*podPort           // the oldest first
-	gateways  []netip.Addr         // the node's addresses on the bridge
-	vlanPorts map[int]neighbor.MAC // by the index of its port, each interface that is the gateway of a VLAN
-	hasUplink bool
+	links        []netlink.Link
+	bridge       int                  // the index
+	pods         []*podPort           // the oldest first
+	gateways     []netip.Addr         // the node's addresses on the bridge
+	gatewayLinks []int                // the links that may have them
+	vlanPorts    map[int]neighbor.MAC // by the index of its port, each interface that is the gateway of a VLAN
+	hasUplink    bool
 
 	leases  *leases  // nil until they are needed
 	changes []change // of forwarding entries and flooding
@@ -110,19 +111,19 @@ func isPair(link netlink.Link) bool { return netif.Link{Kind: link.Type()}.Paire
 
 // readGateways finds the node's addresses on the bridge and in its VLANs.
 func (b *bridgeLook) readGateways() error {
-	owners := map[int]bool{b.bridge: true}
+	b.gatewayLinks = []int{b.bridge}
 	b.vlanPorts = map[int]neighbor.MAC{}
 	for _, link := range b.links {
 		a := link.Attrs()
 		if a.Alias == bridgeMark && a.MasterIndex != b.bridge && b.isPort(a.ParentIndex) {
-			owners[a.Index] = true
+			b.gatewayLinks = append(b.gatewayLinks, a.Index)
 			b.vlanPorts[a.ParentIndex] = neighbor.MAC(a.HardwareAddr)
 		}
 	}
 
 	addrs, err := b.view.Addrs(b.conn, nil, netlink.FAMILY_ALL)
 	for _, a := range addrs {
-		if owners[a.LinkIndex] {
+		if slices.Contains(b.gatewayLinks, a.LinkIndex) {
 			b.gateways = append(b.gateways, inet.Addr(a.IP))
 		}
 	}
@@ -172,6 +173,14 @@ func (b *bridgeLook) readPods(ctx context.Context) error {
 		} else {
 			b.hasUplink = true
 		}
+	}
+
+	vacated := b.ports == nil // a pod may have gone before the first look
+	for index := range b.ports {
+		vacated = vacated || ports[index] == nil
+	}
+	if vacated {
+		b.requestSearch()
 	}
 
 	b.ports = ports
