@@ -16,8 +16,6 @@ func (t *table) layOutNAT() {
 	before := t.Chain("before_postrouting", nft.NAT(nft.Postrouting, ruleset.PrioritySNAT-1))
 	post := t.Chain("postrouting", nft.NAT(nft.Postrouting, ruleset.PrioritySNAT))
 	after := t.Chain("after_postrouting", nft.NAT(nft.Postrouting, ruleset.PrioritySNAT+1))
-
-	// Earlier releases masquerade in "postrouting", and could not rewrite that chain if it had another priority.
 	last := t.Chain("last_postrouting", nft.NAT(nft.Postrouting, ruleset.PriorityMasquerade))
 
 	t.translateOthers(before, post, after)
@@ -35,10 +33,6 @@ func (t *table) layOutNAT() {
 // masquerade adds the rules that translate the source of packets from pods to addresses outside the cluster.
 func (t *table) masquerade(post ruleset.Chain) {
 	for i, f := range ruleset.Families() {
-		// An earlier release leaves this chain in place, but removes the unspecified address from the set. Only its own
-		// settings then decide; see [exemptMembers].
-		post.Rule("yield to an earlier release", f.Only(), nft.NotIn(exemptGroup.set(f), f.Dest.Prefix(0)), nft.Return())
-
 		for _, to := range t.podLookups(i, f.Dest) {
 			post.Rule("keep the source of packets to "+to.comment, f.Only(), to.matches(), nft.Return())
 		}

@@ -49,15 +49,17 @@ func TestTheHostCannotGiveThePortOfATunnelToAPod(t *testing.T) {
 	})
 }
 
-// An earlier release does not know the chain, and may be told not to masquerade. It removes the set elements that it
-// does not know.
-func TestMasqueradingEndsWithARollback(t *testing.T) {
+// In an upgrade, our sets meet the rules of ab251a6772 until we have replaced those. They begin as below, and so
+// masquerade only while the sets have the unspecified addresses.
+func TestMasqueradingGoesOnWithStoredRules(t *testing.T) {
 	t.Parallel()
 	s := newSite(t, filter.Config{})
-	s.a.stop()
-	s.a.ns.Exec(fmt.Sprintf("delete element %s exempt4 { 0.0.0.0 }; delete element %[1]s exempt6 { :: }", ownTable),
-		"nft", "-f", "-")
+	want := s.sources()
+	require.Equal(t, []string{"192.0.2.1", "2001:db8::1"}, want[:2])
 
-	require.Equal(t, s.a.addr(0), source(t, s.a.pod, s.outside, outside4))
-	require.Equal(t, s.a.addr(1), source(t, s.a.pod, s.outside, outside6))
+	s.a.stop()
+	s.a.ns.Exec(fmt.Sprintf(`insert rule %s last_postrouting ip daddr & 0.0.0.0 != @exempt4 return
+		insert rule %[1]s last_postrouting ip6 daddr & :: != @exempt6 return`, ownTable), "nft", "-f", "-")
+
+	require.Equal(t, want, s.sources())
 }
