@@ -81,8 +81,8 @@ func blackholeKeys(c Config, self overlay.Peer) (keys []routeKey) {
 	return keys
 }
 
-// blackholeKey returns the key of a pod range's route. With the usual IPv4 metric, earlier releases remove that route
-// after a rollback. The usual IPv6 metric would collide with a route of the host.
+// blackholeKey returns the key of a pod range's route. With the usual IPv4 metric, the route to a Pod CIDR that is the
+// whole range replaces it. The usual IPv6 metric would collide with a route of the host.
 func blackholeKey(podRange netip.Prefix) routeKey {
 	if podRange.Addr().Is4() {
 		return keyFor(podRange)

@@ -110,8 +110,8 @@ func (m *Masquerade) Delete(o Owner) error {
 	return errors.Join(m.DeleteOwn(o), m.deleteReferenceMasquerade(o))
 }
 
-// layOutMasquerade adds the sets and rules. Earlier releases gave the chain the priority srcnat. They compare only its
-// rules, so their ADD and CHECK work with it after a rollback.
+// layOutMasquerade adds the sets and rules. A stored chain may have the priority srcnat; the next ADD or repair moves
+// it.
 func (t *table) layOutMasquerade() {
 	post := t.Chain("postrouting", nft.NAT(nft.Postrouting, ruleset.PriorityMasquerade))
 	for _, f := range ruleset.Families() {
