@@ -3,6 +3,7 @@ package agent_test
 import (
 	"context"
 	"encoding/json"
+	"net"
 	"net/netip"
 	"os"
 	"path/filepath"
@@ -105,6 +106,13 @@ func (n *archivedNode) newAPI(t *testing.T) *apiServer {
 	return api
 }
 
+// joinOutside returns a host on the node's link that has no routes to pods.
+func (n *archivedNode) joinOutside(t *testing.T) *host {
+	outside := joinHost(t, n.underlay, "outside", "192.0.2.9/24")
+	outside.do(t, "ip addr add 2001:db8::9/64 dev eth0 nodad")
+	return outside
+}
+
 func (n *archivedNode) startThisRelease(t *testing.T, api *apiServer, flags ...string) {
 	n.launch(t, n.node.Logged(t, n.this.agent, slices.Concat([]string{
 		"run", "-source=kube", "-kubeconfig", api.endpoint.Kubeconfig(), "-network-policy", "-network-policy-own-node",
@@ -122,7 +130,7 @@ func TestArchivedNodesAreTakenOver(t *testing.T) {
 	long(t)
 	for _, name := range []string{
 		"515930f15a", "4992cb1f42", "891295216a", "11ec3462ba", "7395ffa00e", "6379f573ef", "4af5da6f7d",
-		"4af5da6f7d-ptp",
+		"4af5da6f7d-ptp", "ab251a6772", "ab251a6772-ptp",
 	} {
 		t.Run(name, func(t *testing.T) {
 			t.Parallel()
@@ -135,8 +143,7 @@ func TestArchivedNodesAreTakenOver(t *testing.T) {
 
 func (n *archivedNode) testTakeOver(t *testing.T) {
 	api := n.newAPI(t)
-	outside := joinHost(t, n.underlay, "outside", "192.0.2.9/24") // without routes to pods
-	outside.do(t, "ip addr add 2001:db8::9/64 dev eth0 nodad")
+	outside := n.joinOutside(t)
 
 	peer := joinHost(t, n.underlay, "b", "192.0.2.2/24")
 	peer.startOn(t, api.alsoOn(peer), peer.pluginFlags(t)...)
@@ -190,6 +197,11 @@ func (n *archivedNode) requireCurrentRules(t *testing.T) {
 	n.awaitCountedDrops(t, "inet cnikit_policy_cnikit", "inet cnikit_hostports")
 	n.awaitOutput(t, "nft list set inet cnikit_policy_cnikit logged_denied_ingress_v4", "elements", 1)
 
+	if strings.Contains(readText(t, n.conflist()), "cnikit-bridge") {
+		n.awaitProtected(t, n.web, n.db, n.other)
+		n.awaitOutput(t, "nft list set bridge cnikit_neighbors_cnikit ports", n.other.port(), 1)
+	}
+
 	const forged = "10.244.1.200"
 	n.other.inside().do(t, "ip addr add "+forged+"/24 dev eth0")
 	defer n.other.inside().do(t, "ip addr del "+forged+"/24 dev eth0")
@@ -210,6 +222,7 @@ func (n *archivedNode) deleteEverything(t *testing.T, outside *host) {
 	n.uninstall(t, exitOK)
 	require.Empty(t, n.do(t, "nft list tables"))
 	require.NotContains(t, n.do(t, "ip -br link"), "cni")
+	require.NotRegexp(t, "blackhole|unreachable", n.do(t, "ip -4 route", "ip -6 route"))
 	require.Empty(t, n.do(t, "find "+n.path("bin")+" "+n.path("net.d")+" -type f"))
 }
 
@@ -217,6 +230,46 @@ func (n *archivedNode) deleteEverything(t *testing.T, outside *host) {
 func (n *archivedNode) deleteRestartedPod(t *testing.T) {
 	n.runtime.CacheDir = n.path("restart")
 	n.eachPod(t, n.runtime.Del)
+}
+
+// The archived firewall admits the host port of web, but not that of quoted.
+func TestAnArchivedClosedHostIsTakenOver(t *testing.T) {
+	long(t)
+	if !cnitest.OwnMounts(t) {
+		return
+	}
+	n := restoreNode(t, "ab251a6772-closed")
+	outside, quoted := n.joinOutside(t), n.openPod(t, "quoted")
+	quoted.mapPort(8081, 80)
+	listen(t, quoted.ns, "tcp4", ":80")
+	listen(t, quoted.ns, "tcp6", ":80")
+
+	nodes := []string{"192.0.2.1", "2001:db8::1"}
+	requireOnlyWeb := func(when string) {
+		for _, node := range nodes {
+			require.NoError(t, outside.connectToPortOf(n.web, node), when)
+			require.Error(t, dial(outside.ns, net.JoinHostPort(node, "8081"), 20*step), when)
+		}
+	}
+	requireOnlyWeb("before the upgrade")
+	n.upgrade(t, n.newAPI(t))
+	requireOnlyWeb("after the upgrade")
+
+	// No stored rule may keep a port open that the host closes.
+	for _, tool := range []string{"iptables", "ip6tables"} {
+		n.do(t, tool+" -D INPUT -p tcp --dport 8080 -j ACCEPT", tool+" -A INPUT -p tcp --dport 8081 -j ACCEPT")
+	}
+	for _, node := range nodes {
+		require.NoError(t, outside.connectToPortOf(quoted, node))
+		require.Eventually(t, func() bool {
+			return dial(outside.ns, net.JoinHostPort(node, "8080"), 20*step) != nil
+		}, patience, step)
+	}
+
+	n.eachPod(t, n.runtime.Del)
+	n.stop(t)
+	n.uninstall(t, exitOK)
+	require.NotContains(t, n.do(t, "iptables -S", "ip6tables -S"), "cnikit")
 }
 
 // Only a noted interface gets its route_localnet switched off again.

@@ -70,6 +70,8 @@ def kernel():
     for e in read("bridge -j fdb"):
         if "dst" in e:
             yield f"bridge fdb append {e['mac']} dev {e['ifname']} dst {e['dst']} self permanent"
+        elif "sticky" in e["flags"]:
+            yield f"bridge fdb replace {e['mac']} dev {e['ifname']} master static sticky"
     for pod in pods.values():
         yield from addresses_and_routes(f"ip -n {pod}", ("lo",))
 
