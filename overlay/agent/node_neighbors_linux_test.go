@@ -39,7 +39,7 @@ func (h *host) awaitProtected(t *testing.T, pods ...*pod) {
 func TestPodsAreProtectedThroughAnUpgradeAndARollback(t *testing.T) {
 	long(t)
 	testenv.BridgeNetfilter(t)
-	old := lastRelease(t) // its pods can take each other's traffic
+	old := lastRelease(t)
 	h := newHost(t, nodeA())
 	h.flags = append(h.flags, "-plugin=bridge")
 	change := func(r release) {
@@ -55,7 +55,16 @@ func TestPodsAreProtectedThroughAnUpgradeAndARollback(t *testing.T) {
 			require.Equal(t, want, p.answersFor(t, addr, client), "%s for %v", p.name, addr)
 		}
 	}
+
+	// Without the table, the thief would succeed.
+	h.stop(t)
+	h.agent = nil
+	h.do(t, "nft delete table bridge cnikit_neighbors_cnikit")
 	requireAnswers(thief, true)
+
+	change(old)
+	h.awaitOutput(t, "nft list tables", "cnikit_neighbors_cnikit", 1)
+	requireAnswers(thief, false)
 
 	var gone *pod
 	requireNoLoss(t, server, thief, func() {
@@ -66,12 +75,13 @@ func TestPodsAreProtectedThroughAnUpgradeAndARollback(t *testing.T) {
 
 		gone = h.addPod(t, "gone")
 		change(old)
+		requireAnswers(thief, false)
+		requireAnswers(gone, false)
 		require.NoError(t, gone.check(t))
 		require.NoError(t, gone.del(t))
 	})
 
-	// The leftover table still has the deleted pod. One new pod gets its IPv4 address, and another its link's name.
-	require.Contains(t, h.do(t, "nft list table bridge cnikit_neighbors_cnikit"), gone.port())
+	// One new pod gets the IPv4 address of the deleted one, and another its link's name.
 	heir := h.newPod(t, "heir")
 	heir.args = cni.Args{{Key: "IP", Value: gone.ips[0].String()}}
 	require.NoError(t, heir.add(t))
@@ -84,6 +94,7 @@ func TestPodsAreProtectedThroughAnUpgradeAndARollback(t *testing.T) {
 		}
 	}
 	requireReachable()
+	requireAnswers(namesake, false)
 
 	change(thisRelease(t))
 	h.awaitProtected(t, heir, namesake)
