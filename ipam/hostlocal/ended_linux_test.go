@@ -29,7 +29,8 @@ func (m *machine) Hostname() string        { return m.name }
 func (m *machine) IsLocal(dir string) bool { return !m.remote && m.host.IsLocal(dir) }
 
 func newMachine(t *testing.T, subnets ...string) *machine {
-	m := &machine{Store: newStore(t, Options{Rest: time.Hour}), faultySystem: newProbe(), t: t, name: "a"}
+	m := &machine{Store: newStore(t, Options{Rest: time.Hour}), faultySystem: newProbe(), t: t}
+	m.name = host{}.Hostname() // which an executable sees too
 	m.sys = m
 	m.pool = poolOver(t, m.Store, append([]string{"10.1.0.0/29"}, subnets...)...)
 	for n := 2; n <= 6; n++ {
@@ -106,15 +107,16 @@ func TestOnlyEndedLeasesAreTaken(t *testing.T) {
 		"the index is lost":             {steps{reboot, loseIndex}, nil},
 		"it is lost after a return":     {steps{reboot, back, loseIndex}, nil},
 		"it was lost a boot ago":        {steps{loseIndex, back, reboot}, all},
-		"another machine":               {steps{reboot, func(m *machine) { m.name = "b" }}, nil},
+		"another machine":               {steps{reboot, func(m *machine) { m.name += "-other" }}, nil},
 		"a network file system":         {steps{reboot, func(m *machine) { m.remote = true }}, nil},
 
 		"another machine was here": {steps{func(m *machine) {
 			m.reboot()
-			m.name = "b"
+			own := m.name
+			m.name += "-other"
 			look(m)
 			id, _, _ := boot()
-			m.name, m.boot = "a", bootedAt(id, time.Now().Add(time.Hour))
+			m.name, m.boot = own, bootedAt(id, time.Now().Add(time.Hour))
 		}}, nil},
 		"it returns without an index": {steps{func(m *machine) {
 			m.boot = noBoot

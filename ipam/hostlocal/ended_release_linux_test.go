@@ -30,6 +30,19 @@ func (m *machine) run(executable, command, id string) string {
 	return string(out)
 }
 
+// This index has no origins, so only the directory's stamp shows that its leases are of its boot.
+func TestAStoredIndexProvesThatLeasesHaveEnded(t *testing.T) {
+	m := newMachine(t)
+	stored, err := os.ReadFile("testdata/index-4af5da6f7d")
+	require.NoError(t, err)
+	require.NoError(t, os.WriteFile(m.indexPath(), stored, 0o600))
+	require.NoError(t, os.Chtimes(m.dir, time.Time{}, time.Unix(1799509957, 110453999)))
+
+	m.reboot()
+	allocate(t, m.pool, "old4")
+	assert.Equal(t, hosts(2, 3, 5, 6), m.drain())
+}
+
 func TestEndedLeasesAcrossUpgradeAndRollback(t *testing.T) {
 	testenv.Long(t)
 	const script = `go build -buildvcs=false -ldflags=-w -o "$BIN" ./examples/bridge-vxlan/cnikit-ipam`

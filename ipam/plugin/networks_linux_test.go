@@ -164,6 +164,27 @@ func TestOurStoresRememberTheNetworks(t *testing.T) {
 	}
 }
 
+// The files are as ab251a6772 wrote them. A dot stands for the network that the directory is named after.
+func TestStoredNetworksOfLeasesAreRead(t *testing.T) {
+	dir := t.TempDir()
+	p := newSharedPool(t, inDirectory(t, dir, "blue"))
+	require.NoError(t, os.Mkdir(filepath.Join(dir, "blue"), 0o755))
+	for _, lease := range []struct{ address, container, network string }{
+		{"10.1.0.2", "web", "."}, {"fd00::2", "web", "."}, {"10.1.0.3", "db", "red"}, {"fd00::3", "db", "red"},
+	} {
+		path := filepath.Join(dir, "blue", lease.address)
+		require.NoError(t, os.WriteFile(path, []byte(lease.container+"\r\neth0"), 0o600))
+		require.NoError(t, unix.Setxattr(path, "user.cnikit.network", []byte(lease.network), 0))
+	}
+
+	p.gc("green")
+	p.holds("web", "db")
+	p.gc("blue")
+	p.holds("db")
+	p.gc("red")
+	p.holds()
+}
+
 func TestADirectoryCanBeRenamedWithItsNetwork(t *testing.T) {
 	dir := t.TempDir()
 	newSharedPool(t, inDirectory(t, dir, "blue")).add("blue", "web")
