@@ -1,6 +1,7 @@
 package foreign_test
 
 import (
+	"fmt"
 	"os"
 	"os/exec"
 	"path/filepath"
@@ -51,6 +52,29 @@ func TestNotes(t *testing.T) {
 
 	_, found := foreign.Find(ns.Path(), "lo")
 	assert.False(t, found)
+}
+
+// The file has the name and the keys that ab251a6772 gave it.
+func TestAStoredNoteIsRead(t *testing.T) {
+	testenv.NetAdmin(t)
+	testenv.Kernel(t, testenv.Veth)
+	ns, err := netns.New()
+	require.NoError(t, err)
+	defer ns.Close()
+
+	create := exec.Command(testenv.Tool(t, "ip"), "link", "add", "eth0", "index", "7", "type", "veth")
+	require.NoError(t, ns.Do(create.Run))
+	link, _ := foreign.Find(ns.Path(), "eth0")
+
+	const file = "a7f026afec4a0752c3c6d0c39718068bc933a9dd0ba1824e03db9a81d503962a"
+	for index, want := range map[int]bool{7: true, 9: false} {
+		notes := foreign.Notes(t.TempDir())
+		text := fmt.Appendf(nil, `{"netns":%q,"inode":%d,"name":"eth0","index":%d}`, ns.Path(), link.Inode, index)
+		require.NoError(t, os.WriteFile(filepath.Join(string(notes), file), text, 0o600))
+
+		notes.Sweep()
+		assert.Equal(t, want, notes.Has("bridge/net/c1/eth0", ns.Path()), "index %d", index)
+	}
 }
 
 func TestFindWithoutANamespace(t *testing.T) {
