@@ -36,7 +36,7 @@ const (
 	shapeWithSlots = "3b66a59dfabdc9540ce7ec02d8b82783"
 )
 
-// A recording describes what a commit has left in a bpffs; see testdata/README.md. The IDs are those of that time.
+// A recording describes what a commit has left in a bpffs; see testdata/README.md. Its IDs only relate its parts.
 type recording struct {
 	Programs map[ebpf.ProgramID]string // their names
 	Maps     map[ebpf.MapID]recordedMap
@@ -69,7 +69,7 @@ func restorePins(t *testing.T, file, dir string, namespaces map[string]*netns.NS
 	var r recording
 	require.NoError(t, json.Unmarshal(must(os.ReadFile("testdata/"+file))(t), &r))
 
-	var renamed []string
+	renamed := []string{"/sys/fs/bpf", dir}
 	if must(attach.Probe())(t).Features.Freplace {
 		renamed = append(renamed, recordedShape, shapeWithSlots)
 	}
@@ -87,6 +87,7 @@ func restorePins(t *testing.T, file, dir string, namespaces map[string]*netns.NS
 	for id, m := range r.Maps {
 		maps[id] = m.create(t, programs)
 		defer maps[id].Close()
+		renamed = append(renamed, fmt.Sprint(`"ID":`, id), fmt.Sprint(`"ID":`, idOfMap(t, maps[id])))
 	}
 
 	for _, pin := range r.Pins {
@@ -171,10 +172,15 @@ func programID(t *testing.T, p *ebpf.Program) ebpf.ProgramID {
 	return id
 }
 
-// newRecordedRig returns a stopped host with the pins of 515930f15a, and the namespace of its attachment "a". Beside
+func idOfMap(t *testing.T, m *ebpf.Map) ebpf.MapID {
+	id, _ := must(m.Info())(t).ID()
+	return id
+}
+
+// newRecordedRig returns a stopped host with the pins of a commit, and the namespace of its attachment "a". Beside
 // its root is an attachment of package attach. When the test ends, no packet must have passed either, and both must
 // still have their links.
-func newRecordedRig(t *testing.T) (*rig, *netns.NS) {
+func newRecordedRig(t *testing.T, commit string) (*rig, *netns.NS) {
 	testenv.BPF(t)
 	testenv.Since(t, 6, 6, "TCX")
 	t.Parallel()
@@ -182,7 +188,7 @@ func newRecordedRig(t *testing.T) (*rig, *netns.NS) {
 	r, hosted, own := newRig(t, extension.Options{}), newNamespace(t), newNamespace(t)
 	r.stop()
 	require.NoError(t, os.RemoveAll(r.options.Root))
-	restorePins(t, "host-515930f15a.json", filepath.Dir(r.options.Root),
+	restorePins(t, "host-"+commit+".json", filepath.Dir(r.options.Root),
 		map[string]*netns.NS{"host": hosted, "host-own": own})
 	r.register(extension.Extension{Name: "meter", Policy: extension.Always})
 
@@ -199,8 +205,14 @@ func newRecordedRig(t *testing.T) (*rig, *netns.NS) {
 	return r, hosted
 }
 
-func TestRecordedHostIsTakenOver(t *testing.T) {
-	r, hosted := newRecordedRig(t)
+func TestRecordedHostsAreTakenOver(t *testing.T) {
+	for _, commit := range []string{"515930f15a", "ab251a6772"} {
+		t.Run(commit, func(t *testing.T) { testRecordedHost(t, commit) })
+	}
+}
+
+func testRecordedHost(t *testing.T, commit string) {
+	r, hosted := newRecordedRig(t, commit)
 
 	refused := r.run("meter", release{Variant: swapped, Entries: 8})
 	r.start()
@@ -218,7 +230,7 @@ func TestRecordedHostIsTakenOver(t *testing.T) {
 
 // The recorded host's programs had no section names.
 func TestRecordedAnswerServesWhileTheExtensionIsDown(t *testing.T) {
-	r, _ := newRecordedRig(t)
+	r, _ := newRecordedRig(t, "515930f15a")
 	r.start()
 
 	late := pod("late")
@@ -238,7 +250,7 @@ func runsIn(t *testing.T, c *ebpf.Collection, plan *datapath.Plan) (n uint64) {
 
 // The recorded manifest has no variables, definitions of maps, or initial entries.
 func TestRecordedAttachmentKeepsItsData(t *testing.T) {
-	r, _ := newRecordedRig(t)
+	r, _ := newRecordedRig(t, "515930f15a")
 	a := must(attach.Open(t.Context(), r.options.Root+"-own", "a"))(t)
 	defer a.Close()
 
@@ -273,7 +285,7 @@ func TestRecordedAttachmentKeepsItsData(t *testing.T) {
 
 // The recorded manifest has only a digest of all initial values, so it cannot tell which of them has changed.
 func TestRecordedVariablesYieldToNewInitialValues(t *testing.T) {
-	r, _ := newRecordedRig(t)
+	r, _ := newRecordedRig(t, "515930f15a")
 	a := must(attach.Open(t.Context(), r.options.Root+"-own", "a"))(t)
 	defer a.Close()
 
@@ -286,6 +298,50 @@ func TestRecordedVariablesYieldToNewInitialValues(t *testing.T) {
 	plan := must(datapath.NewPlan(pod("").Spec, []datapath.Hook{hook}, datapath.Options{}))(t)
 
 	require.GreaterOrEqual(t, runsIn(t, must(a.Apply(plan, nil))(t).Collection, plan), 2*recordedRuns)
+}
+
+// This manifest has the variables, and the definitions of the maps.
+func TestRecordedManifestDescribesItsData(t *testing.T) {
+	r, _ := newRecordedRig(t, "ab251a6772")
+	a := must(attach.Open(t.Context(), r.options.Root+"-own", "a"))(t)
+	defer a.Close()
+
+	_, err := a.Apply(ownPlan(t, release{Variant: swapped}, "count"), nil)
+	require.ErrorIs(t, err, ebpf.ErrMapIncompatible)
+
+	plan := ownPlan(t, release{Variant: more, Entries: 16}, "added", "count")
+	c := must(a.Apply(plan, nil))(t).Collection
+
+	var flow [2]uint64
+	require.NoError(t, c.Maps[plan.Maps(entry, "acme.io", "count")["flows"]].Lookup(uint32(1), &flow))
+	require.Equal(t, [2]uint64{0, 1}, flow)
+	require.GreaterOrEqual(t, runsIn(t, c, plan), recordedRuns)
+}
+
+// sharedPlan returns a plan whose entrypoint has masks, and a hook for each "owner/name".
+func sharedPlan(t *testing.T, ids ...string) *datapath.Plan {
+	code := &ebpf.CollectionSpec{Programs: map[string]*ebpf.ProgramSpec{"hook": constantProgram(drop)}}
+	var hooks []datapath.Hook
+	for _, id := range ids {
+		owner, name, _ := strings.Cut(id, "/")
+		hooks = append(hooks, datapath.Hook{
+			Owner: owner, Name: name, Entrypoint: entry, Kind: datapath.Pre, Collection: code, Program: "hook",
+		})
+	}
+	return must(datapath.NewPlan(pod("").Spec, hooks, datapath.Options{Shared: entry}))(t)
+}
+
+// The recorded mask of interface 5 selects the owner acme.io, and that of interface 6 only its hook "count".
+func TestRecordedMasksOutlastAChangeOfHooks(t *testing.T) {
+	r, _ := newRecordedRig(t, "ab251a6772")
+	a := must(attach.Open(t.Context(), r.options.Root+"-own", "shared"))(t)
+	defer a.Close()
+
+	plan := sharedPlan(t, "acme.io/added", "acme.io/count", "other.io/count")
+	masks := must(plan.Masks(entry, must(a.Apply(plan, nil))(t).Collection.Maps))(t)
+
+	require.Equal(t, []string{"acme.io/added", "acme.io/count"}, must(masks.Hooks(5))(t))
+	require.Equal(t, []string{"acme.io/count"}, must(masks.Hooks(6))(t))
 }
 
 // The first of these directories has no record, so its pins are known only by their digests and the kernel's names.
