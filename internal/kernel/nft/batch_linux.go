@@ -17,6 +17,8 @@ type Batch struct {
 	conn     *Conn
 	requests []byte
 	sets     uint32 // the number of sets declared so far
+
+	generation uint32 // that the ruleset must still have at the commit; 0: any
 }
 
 // Batch begins a transaction.
@@ -40,7 +42,10 @@ func (b *Batch) send() error {
 	ofTables := func(out []byte) []byte { // a struct nfgenmsg that names the subsystem
 		return binary.BigEndian.AppendUint16(append(out, unix.AF_UNSPEC, unix.NFNETLINK_V0), unix.NFNL_SUBSYS_NFTABLES)
 	}
-	datagram := slices.Concat(nlmsg.Append(nil, unix.NFNL_MSG_BATCH_BEGIN, 0, 0, ofTables), b.requests,
+	begin := func(out []byte) []byte {
+		return append(ofTables(out), nlmsg.Number(unix.NFNL_BATCH_GENID, b.generation)...)
+	}
+	datagram := slices.Concat(nlmsg.Append(nil, unix.NFNL_MSG_BATCH_BEGIN, 0, 0, begin), b.requests,
 		nlmsg.Append(nil, unix.NFNL_MSG_BATCH_END, 0, 0, ofTables))
 
 	if w := b.conn.watcher; w != nil {
@@ -132,6 +137,34 @@ func (b *Batch) addSet(flags uint16, name string, t SetType) {
 	b.sets++
 	id := nlmsg.Number(unix.NFTA_SET_ID, b.sets)
 	b.add(unix.NFT_MSG_NEWSET, unix.NLM_F_CREATE|flags, setName(name), id, t.encode())
+}
+
+// Retype replaces a set without ranges or values by one of another type, with the same keys. It deletes all rules of
+// the table, because they may use the set, so the transaction must write them again.
+//
+// If any table changes before the commit, that fails with ERESTART. Otherwise it could lose a key that another process
+// has added meanwhile.
+func (b *Batch) Retype(set string, t SetType) (err error) {
+	if b.generation == 0 {
+		if b.generation, err = b.conn.Generation(); err != nil {
+			return err
+		}
+	}
+	keys, err := b.conn.Keys(set)
+	if err != nil {
+		return err
+	}
+
+	var elements []Element
+	for key := range keys {
+		elements = append(elements, Element{Key: key})
+	}
+
+	b.add(unix.NFT_MSG_DELRULE, 0)
+	b.add(unix.NFT_MSG_DELSET, 0, setName(set))
+	b.addSet(unix.NLM_F_EXCL, set, t)
+	b.AddElements(set, elements...)
+	return nil
 }
 
 // AddElements adds elements to a set. An existing one stays, with its comment.

@@ -31,6 +31,21 @@ func (c *Conn) HasSet(name string) (bool, error) {
 	return set != nil, err
 }
 
+// IntegerSets returns the sets that have the type integer in their key. nft(8) 1.0.2 and older abort when they read two
+// elements with an integer among several fields, and they read the sets of all tables for many commands.
+//
+// This package declares no such set. But release ab251a6772 did so for [Target6], and so does nft(8) when it loads a
+// saved ruleset.
+func (c *Conn) IntegerSets() (names []string, _ error) {
+	sets, err := c.List(unix.NFT_MSG_GETSET)
+	for _, s := range sets {
+		if slices.Contains(decodeSetType(s.Attrs).key.parts(), typeInteger) {
+			names = append(names, s.Get(unix.NFTA_SET_NAME).Text())
+		}
+	}
+	return names, err
+}
+
 // IsDynamic reports whether the kernel's set message describes a set that packets or timeouts change. Such changes do
 // not start a new generation.
 func IsDynamic(set nlmsg.Attrs) bool {
@@ -127,6 +142,7 @@ func decodeSetType(set nlmsg.Attrs) SetType {
 		Ranges: set.Get(unix.NFTA_SET_FLAGS).Number()&unix.NFT_SET_INTERVAL != 0,
 		key:    datatype{set.Get(unix.NFTA_SET_KEY_TYPE).Number(), set.Get(unix.NFTA_SET_KEY_LEN).Number()},
 		data:   datatype{set.Get(unix.NFTA_SET_DATA_TYPE).Number(), set.Get(unix.NFTA_SET_DATA_LEN).Number()},
+		target: bytes.Contains(set.Get(unix.NFTA_SET_USERDATA), targetUserData()),
 	}
 
 	if t.data.number == unix.NFT_DATA_VERDICT {
@@ -192,34 +208,43 @@ func (d datatype) encode(number, size uint16) []byte {
 }
 
 // encodeUserData returns the user data that nft(8) needs to print the set in a form that it can read back.
+//
+// It prints [Target6] in a rule as raw bytes, and refuses to look these up in a set of addresses. So such a set has the
+// expressions of its key ("typeof"), which nft(8) prints instead of the types.
 func (t SetType) encodeUserData() []byte {
 	const ( // of nft(8) and libnftnl/udata.h
 		keyByteOrder, keyTypeOf           = 0, 3
 		hostOrder, networkOrder           = 1, 2
 		exprPayload, exprMeta, exprConcat = 7, 9, 13
-		transportHeader                   = 3
 	)
-	value := func(kind byte, n uint32) []byte { return userData(kind, binary.NativeEndian.AppendUint32(nil, n)) }
 	expression := func(at byte, kind uint32, data ...[]byte) []byte {
-		return userData(at, value(0, kind), userData(1, data...))
+		return userData(at, userNumber(0, kind), userData(1, data...))
 	}
-
-	raw := Target6.origin()
-	target := slices.Concat(
-		value(0, 0), value(1, 0), value(2, transportHeader), value(3, 8*raw.offset), value(4, 8*raw.size))
 
 	switch {
 	case t.key.number == typeLink:
-		return value(keyByteOrder, hostOrder)
+		return userNumber(keyByteOrder, hostOrder)
 	case t.Ranges:
-		return value(keyByteOrder, networkOrder)
-	case t.key == concatenate([]Field{Target6}): // raw bytes need the expressions of the key ("typeof")
-		return append(value(keyByteOrder, networkOrder), expression(keyTypeOf, exprPayload, target)...)
-	case t.key == concatenate([]Field{InLink, Target6}):
+		return userNumber(keyByteOrder, networkOrder)
+	case t.target && t.key == concatenate([]Field{Target6}):
+		return append(userNumber(keyByteOrder, networkOrder), expression(keyTypeOf, exprPayload, targetUserData())...)
+	case t.target && t.key == concatenate([]Field{InLink, Target6}):
 		return expression(keyTypeOf, exprConcat,
-			expression(0, exprMeta, value(0, unix.NFT_META_IIFNAME)), expression(1, exprPayload, target))
+			expression(0, exprMeta, userNumber(0, unix.NFT_META_IIFNAME)), expression(1, exprPayload, targetUserData()))
 	}
 	return nil
+}
+
+// targetUserData describes [Target6] as a payload expression without a protocol.
+func targetUserData() []byte {
+	const transportHeader = 3 // of nft(8)
+	raw := Target6.origin()
+	return slices.Concat(userNumber(0, 0), userNumber(1, 0),
+		userNumber(2, transportHeader), userNumber(3, 8*raw.offset), userNumber(4, 8*raw.size))
+}
+
+func userNumber(kind byte, n uint32) []byte {
+	return userData(kind, binary.NativeEndian.AppendUint32(nil, n))
 }
 
 // encodeElements encodes the elements that fit into one attribute (64 kB). It does not separate the ends of a range.

@@ -179,11 +179,12 @@ type SetType struct {
 	Size    uint32
 
 	key, data datatype
+	target    bool // the key has [Target6], for which nft(8) needs user data
 }
 
 // Of returns the type with keys that consist of these fields, five at most.
 func (t SetType) Of(fields ...Field) SetType {
-	t.key = concatenate(fields)
+	t.key, t.target = concatenate(fields), slices.Contains(fields, Target6)
 	return t
 }
 
@@ -202,7 +203,7 @@ type datatype struct{ number, size uint32 }
 // These are the numbers of types in nft(8).
 const (
 	typeFamily   = 2
-	typeInteger  = 4
+	typeInteger  = 4 // only read; see [Conn.IntegerSets]
 	typeIPv4     = 7
 	typeIPv6     = 8
 	typeMAC      = 9
@@ -220,7 +221,7 @@ func (f Field) typeNumber() uint32 {
 		return typeFamily
 	case Source4, Dest4, ARPSender, OriginalSource4:
 		return typeIPv4
-	case Source6, Dest6, OriginalSource6:
+	case Source6, Dest6, OriginalSource6, Target6:
 		return typeIPv6
 	case SourceMAC:
 		return typeMAC
@@ -232,16 +233,13 @@ func (f Field) typeNumber() uint32 {
 		return typeMark
 	case InLink, OutLink:
 		return typeLink
-	case Target6:
-		return typeInteger
 	}
 	return 0 // cannot be a part of a key
 }
 
 func typeSize(number uint32) uint32 {
 	return [1 << typeBits]uint32{
-		typeInteger: 16, typeIPv4: 4, typeIPv6: 16, typeMAC: 6, typeProtocol: 1, typePort: 2, typeMark: 4, typeLink: 16,
-		typeFamily: 1,
+		typeFamily: 1, typeIPv4: 4, typeIPv6: 16, typeMAC: 6, typeProtocol: 1, typePort: 2, typeMark: 4, typeLink: 16,
 	}[number]
 }
 

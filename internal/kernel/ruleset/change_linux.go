@@ -2,6 +2,7 @@ package ruleset
 
 import (
 	"errors"
+	"slices"
 
 	"golang.org/x/sys/unix"
 
@@ -55,7 +56,7 @@ func Converge(c *nft.Conn, plan func() (out, in []Element, err error)) error {
 }
 
 // Change calls prepare, which reads the table and fills a transaction. It repeats both if the transaction fails because
-// another process has created or deleted one of the objects first.
+// another process has changed one of the objects first.
 func Change(c *nft.Conn, prepare func(*nft.Batch) error) error {
 	return retry(func() error {
 		b := c.Batch()
@@ -68,9 +69,10 @@ func Change(c *nft.Conn, prepare func(*nft.Batch) error) error {
 
 // retry repeats attempt while its error suggests that another process has changed the same objects.
 func retry(attempt func() error) (err error) {
+	conflicts := []error{unix.ENOENT, unix.EEXIST, unix.ENOTEMPTY, unix.ERESTART}
 	for range attempts {
 		err = attempt()
-		if !errors.Is(err, unix.ENOENT) && !errors.Is(err, unix.EEXIST) && !errors.Is(err, unix.ENOTEMPTY) {
+		if !slices.ContainsFunc(conflicts, func(errno error) bool { return errors.Is(err, errno) }) {
 			break
 		}
 	}

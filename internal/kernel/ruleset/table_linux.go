@@ -88,6 +88,17 @@ func (t *Table) surplusChains() (names []string, err error) {
 	return names, nil
 }
 
+// mistypedSets returns the sets of the layout that the kernel has with integers in their key, which make an old nft(8)
+// abort. They work like the desired ones, and keep their names when they are replaced, so that the plugins and agents
+// of both releases can share a table.
+func (t *Table) mistypedSets() ([]string, error) {
+	names, err := t.Conn.IntegerSets()
+	return slices.DeleteFunc(names, func(name string) bool {
+		_, ours := t.Sets[name]
+		return !ours
+	}), err
+}
+
 // MovedChains returns the chains that exist in the kernel with another hook or priority. Their rules may be right.
 func (t *Table) MovedChains() (names []string, err error) {
 	for name, want := range t.Chains {
@@ -140,7 +151,7 @@ func (t *Table) DamagedChain() (string, error) {
 	return name, nil
 }
 
-// InForce reports whether the table has exactly the desired rules, and packets traverse them.
+// InForce reports whether the table has exactly the desired rules and no mistyped set, and packets traverse the rules.
 func (t *Table) InForce() (bool, error) {
 	rules, err := t.Conn.Rules("")
 	if err != nil || Differing(t.Chains, rules) != "" {
@@ -151,13 +162,16 @@ func (t *Table) InForce() (bool, error) {
 	chains, chainErr := t.Conn.Chains(slices.Collect(maps.Keys(t.Chains))...)
 	drops := slices.ContainsFunc(slices.Collect(maps.Values(chains)), func(c nft.Chain) bool { return c.Drops })
 	surplus, surplusErr := t.surplusChains()
-	moved, err := t.MovedChains()
+	moved, movedErr := t.MovedChains()
+	mistyped, setErr := t.mistypedSets()
 
-	return !header.Dormant && !drops && len(surplus)+len(moved) == 0, errors.Join(tableErr, chainErr, surplusErr, err)
+	inForce := !header.Dormant && !drops && len(surplus)+len(moved)+len(mistyped) == 0
+	return inForce, errors.Join(tableErr, chainErr, surplusErr, movedErr, setErr)
 }
 
-// Rewrite creates the missing objects, replaces the rules and deletes unused chains, in one transaction. It switches a
-// dormant table on first, because the kernel refuses new hooks in the transaction that does so.
+// Rewrite creates the missing objects, replaces the rules and mistyped sets, and deletes unused chains, in one
+// transaction. It switches a dormant table on first, because the kernel refuses new hooks in the transaction that does
+// so.
 func (t *Table) Rewrite() error {
 	header, err := t.Conn.Header()
 	if header.Dormant {
@@ -171,8 +185,17 @@ func (t *Table) Rewrite() error {
 
 	return Change(t.Conn, func(b *nft.Batch) error {
 		surplus, surplusErr := t.surplusChains()
-		moved, err := t.MovedChains()
+		moved, movedErr := t.MovedChains()
+		mistyped, setErr := t.mistypedSets()
+		if err := errors.Join(surplusErr, movedErr, setErr); err != nil {
+			return err
+		}
 
+		for _, name := range mistyped {
+			if err := b.Retype(name, t.Sets[name].Type); err != nil {
+				return err
+			}
+		}
 		for _, name := range moved { // the kernel cannot change a hook
 			b.DeleteChain(name)
 		}
@@ -180,7 +203,7 @@ func (t *Table) Rewrite() error {
 		for _, name := range surplus {
 			b.DeleteChain(name)
 		}
-		return errors.Join(surplusErr, err)
+		return nil
 	})
 }
 
