@@ -93,7 +93,6 @@ func TestWireGuardAgent(t *testing.T) {
 	require.Equal(t, bare, a.do(t, "ip -br link", "ip route", "nft list tables"))
 }
 
-// The releases write different IPv6 routes, and each replaces those of the other.
 func TestWireGuardThroughAnUpgradeAndARollback(t *testing.T) {
 	long(t)
 	last := lastRelease(t)
@@ -108,14 +107,27 @@ func TestWireGuardThroughAnUpgradeAndARollback(t *testing.T) {
 	h.takeOver(t, last, "conflist")
 	c.start(t)
 
+	const showRoute = "ip -6 route show fd00:2::/64"
+	change := func(r release) {
+		h.takeOver(t, r, "conflist")
+		h.awaitOutput(t, showRoute, "via fe80::1", 1)
+		h.awaitOutput(t, showRoute, "metric 500", 1)
+		require.NotContains(t, h.do(t, showRoute), "nexthop", "no second route")
+	}
+
 	requireNoLoss(t, c.pods[0], c.pods[1], func() {
-		for _, r := range []release{thisRelease(t), last, thisRelease(t)} {
-			h.takeOver(t, r, "conflist")
-			h.awaitOutput(t, "ip -6 route show fd00:2::/64", "metric 500", 1)
-			require.NotContains(t, h.do(t, "ip -6 route show fd00:2::/64"), "nexthop", "no second route")
-		}
+		change(thisRelease(t))
+		change(last)
+		change(thisRelease(t))
+
+		// 4af5da6f7d wrote the route without a gateway.
+		h.stop(t)
+		h.agent = nil
+		route := h.do(t, showRoute+" type unicast")
+		h.do(t, "ip -6 route replace "+strings.Replace(route, "via fe80::1", "", 1))
+		require.NotContains(t, h.do(t, showRoute), "via")
+		change(thisRelease(t))
 	})
-	h.awaitOutput(t, "ip -6 route show fd00:2::/64", "via fe80::1", 1)
 	h.awaitNoFindings(t)
 	require.NotContains(t, h.log(), "repaired changes")
 }
