@@ -228,7 +228,12 @@ func (l legacy) match(entry []byte, p *probe) match {
 	links := 4 * l.addr         // offset of the interface names, after two addresses and their masks
 	inverted := entry[l.invert] // IPT_INV_* flags
 	protocol := readUint16(entry[l.proto:])
-	in, out := p.links()
+
+	var in, out link
+	if entry[links+32] != 0 || entry[links+48] != 0 { // The rule has a mask for one of them.
+		in, out = p.links()
+	}
+
 	m := min(
 		masked(p.address(source), 0, 2*l.addr, l.addr).negateIf(inverted&0x08 != 0),
 		masked(p.address(destination), l.addr, 3*l.addr, l.addr).negateIf(inverted&0x10 != 0),

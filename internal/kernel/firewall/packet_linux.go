@@ -35,9 +35,10 @@ type probe struct {
 	result           Result
 
 	// These are for a [sweep].
-	anyDst   bool    // The destination address is unknown.
-	ordinary *bounds // With the bounds of the rule, the packet is an ordinary client's.
-	bounds   *bounds // With these, a rule only records them.
+	askedLink bool    // A rule has read one of the links.
+	anyDst    bool    // The destination address is unknown.
+	ordinary  *bounds // With the bounds of the rule, the packet is an ordinary client's.
+	bounds    *bounds // With these, a rule only records them.
 }
 
 // A link is an interface's name and index, encoded as in nftables registers.
@@ -185,7 +186,7 @@ func (p *probe) addressType(e end) uint32 {
 
 // links returns the interfaces that the current hook sees.
 func (p *probe) links() (in, out link) {
-	in, out = p.in, p.out
+	in, out, p.askedLink = p.in, p.out, true
 	if p.Path == Output {
 		in = link{name: make([]byte, unix.IFNAMSIZ), index: native(0)}
 	}

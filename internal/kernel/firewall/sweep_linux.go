@@ -23,7 +23,7 @@ type sweep struct {
 	lists  map[List]bool // The value is true if the list also applies to forwarded packets.
 
 	accepts int // It counts the rules that may accept a packet.
-	work    int // It counts the evaluations of rules.
+	work    int // Its unit is one evaluation of a rule.
 	err     error
 }
 
@@ -169,40 +169,51 @@ func appendPiece(pieces []piece, p piece) []piece {
 func (t *sweep) piecesOf(r rule, hook int) (all []piece, final bool) {
 	var limits *bounds
 	final = true
+	evaluate := func(p *probe) []piece {
+		p.hook, p.ordinary, p.askedLink = hook, nil, false
+		rough := t.try(r, p, netip.Addr{}, 0, netip.Addr{})
+		final = final && rough.final()
+		if rough.hasNoEffect() {
+			return nil
+		}
+
+		if limits == nil {
+			limits = boundsOf(r, p)
+			for _, l := range limits.unread {
+				t.lists[l] = t.lists[l] || hook != nft.Input
+			}
+		}
+		p.ordinary = limits
+		return t.tryCells(r, p)
+	}
 
 	for _, protocol := range protocols() {
-		probes := t.probes[protocol]
-		byProbe := make([][]piece, len(probes))
-		for i, p := range probes {
-			p.hook, p.ordinary = hook, nil
-			rough := t.try(r, p, netip.Addr{}, 0, netip.Addr{})
-			final = final && rough.final()
-			if rough.hasNoEffect() {
-				continue
-			}
+		all = append(all, forEachLink(t.probes[protocol], evaluate)...)
+	}
+	t.work += sweepWorkPerObject / 3 // This is for reading the rule.
+	return all, final
+}
 
-			if limits == nil {
-				limits = boundsOf(r, p)
-				for _, l := range limits.unread {
-					t.lists[l] = t.lists[l] || hook != nft.Input
-				}
-			}
-			p.ordinary = limits
-			byProbe[i] = t.tryCells(r, p)
+// forEachLink returns the pieces for probes that differ only in their links. Most rules treat them all alike.
+func forEachLink(probes []*probe, evaluate func(*probe) []piece) (all []piece) {
+	first, alike := evaluate(probes[0]), true
+	for i, p := range probes {
+		own := first
+		if i > 0 && (probes[0].askedLink || p.marked != probes[0].marked) {
+			own = evaluate(p)
+			alike = alike && slices.EqualFunc(own, first, piece.equal)
 		}
 
-		if !slices.ContainsFunc(byProbe[1:], func(o []piece) bool { return !slices.EqualFunc(o, byProbe[0], piece.equal) }) {
-			all = append(all, byProbe[0]...)
-			continue
-		}
-		for i, pieces := range byProbe {
-			for _, p := range pieces {
-				p.probe = probes[i]
-				all = append(all, p)
-			}
+		for _, c := range own {
+			c.probe = p
+			all = append(all, c)
 		}
 	}
-	return all, final
+
+	if alike {
+		return first
+	}
+	return all
 }
 
 // try evaluates a rule for one packet. The zero values are unknown.
