@@ -39,8 +39,7 @@
 // bridge with an uplink only the address of the pod's own interface is sticky, because a single frame would otherwise
 // take a host's address for good. The table protects the node's Pod CIDRs and every other address of the gateway or a
 // pod, including the link-local one of its MAC address. It also drops frames with two VLAN tags, which could hide a
-// claim. Its rules apply only to ports in one interface group, so the pods of an older release, which never sets that
-// group, ignore a leftover table.
+// claim. Its rules apply only to ports in one interface group, so other ports ignore a leftover table.
 //
 // When a pod is gone, another may already be using its MAC addresses, as a restarted VM does. The keeper then deletes
 // the node's neighbor entries for the addresses that the bridge doesn't know, and asks for the IPs that may have moved

@@ -458,7 +458,7 @@ func TestPortsRejoinABridgeWithTheirProtection(t *testing.T) {
 	})
 }
 
-// After a rollback, no keeper corrects what nft(8) has read back.
+// While the agent is down, no keeper corrects what nft(8) has read back.
 func TestASavedRulesetWorksWithoutTheKeeper(t *testing.T) {
 	onAgentsBridge(t, func(t *testing.T, n *node) {
 		thief, victim, client := n.attach("thief"), n.attach("victim"), n.attach("client")

@@ -50,7 +50,8 @@ func (h *host) startFail2ban(t *testing.T) (jail string) {
 	h.put(t, "fail2ban/jail.local",
 		"[sshd]\nenabled = true\nbackend = polling\nbanaction = ufw\nlogpath = "+h.path("auth.log"))
 	h.put(t, "fail2ban/fail2ban.local", fmt.Sprintf(
-		"[Definition]\nlogtarget = %[1]s/fail2ban.log\ndbfile = None\nsocket = %[1]s/f2b.sock\npidfile = %[1]s/f2b.pid", h.run))
+		"[Definition]\nlogtarget = %[1]s/fail2ban.log\ndbfile = None\nsocket = %[1]s/f2b.sock\npidfile = %[1]s/f2b.pid",
+		h.run))
 
 	server := h.ns.Command(t.Context(), testenv.Tool(t, "fail2ban-server"), "-c", h.path("fail2ban"), "-f", "start")
 	require.NoError(t, server.Start())

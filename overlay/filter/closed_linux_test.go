@@ -71,28 +71,26 @@ func (n *node) forwardFaults() reconcile.Findings {
 	})
 }
 
-// awaitFinding waits for the first finding with a code to have a level and some texts. Without texts, it waits until
-// there is none.
-func (n *node) awaitFinding(code string, level reconcile.Level, texts ...string) (found reconcile.Finding) {
+// awaitFinding waits for the first finding with a code to have a level and some texts, and returns the command in its
+// fix. Without texts, it waits until there is none.
+func (n *node) awaitFinding(code string, level reconcile.Level, texts ...string) (command string) {
 	n.t.Helper()
 	rig.Retry(n.t, "the finding "+code, func() error {
 		all := n.backend.ForwardFindings()
 		i := slices.IndexFunc(all, func(f reconcile.Finding) bool { return f.Code == code })
-		if i >= 0 {
-			found = all[i]
+		if i < 0 && len(texts) == 0 {
+			return nil
 		}
 
-		lacksText := slices.ContainsFunc(texts, func(text string) bool { return !strings.Contains(found.Error(), text) })
-		if (i >= 0) != (len(texts) > 0) || lacksText || (i >= 0 && found.Level != level) {
+		lacks := func(text string) bool { return !strings.Contains(all[i].Error(), text) }
+		if i < 0 || len(texts) == 0 || all[i].Level != level || slices.ContainsFunc(texts, lacks) {
 			return fmt.Errorf("want %v with %q, but there are %+v", level, texts, all)
 		}
+		command = regexp.MustCompile("`.*`").FindString(all[i].Fix)
 		return nil
 	})
-	return found
+	return strings.Trim(command, "`")
 }
-
-// commandIn returns the command in a finding's fix.
-func commandIn(f reconcile.Finding) string { return strings.Split(f.Fix, "`")[1] }
 
 // close4 loads rules for IPv4 behind the policy drop.
 func (n *node) close4(rules string) {
@@ -145,12 +143,11 @@ func TestAClosedHostPortIsNamedInTheWordsOfTheHostsTool(t *testing.T) {
 			s.a.mapPort(80, 443)
 			s.a.ns.Exec(c.load+"; iptables -P FORWARD DROP", "sh", "-e")
 
-			note := s.a.awaitFinding(codes.HostPortClosed, reconcile.Note, "the host port 443/udp;", c.fix)
+			fix := s.a.awaitFinding(codes.HostPortClosed, reconcile.Note, "the host port 443/udp;", c.fix)
 			s.a.awaitFinding(codes.LoadBalancerClosed, reconcile.Note, "Local", "POD_RANGE")
 			s.a.awaitFinding(codes.FirewallOpened, reconcile.Note)
 			s.awaitHostPorts(outside4, []int{443})
 
-			fix := commandIn(note)
 			if name == "ufw" || name == "firewalld" {
 				fix = "iptables -I FORWARD -p udp --dport 8443 -j ACCEPT"
 			}
@@ -171,10 +168,10 @@ func TestAnUnknownDropClosesOnlyThePortsThatItCanMatch(t *testing.T) {
 	s.a.awaitFinding(codes.HostPortUndecided, reconcile.Advisory, "chain INPUT", " 443-444/udp, 30080-30090/udp")
 
 	s.a.mapPort(53, 443)
-	f := s.a.awaitFinding(codes.HostPortUndecided, reconcile.Warning, "the host port 443/udp")
+	fix := s.a.awaitFinding(codes.HostPortUndecided, reconcile.Warning, "the host port 443/udp")
 	s.awaitHostPorts(outside4, []int{53, 443}, 8053)
 
-	s.a.ns.Run(commandIn(f))
+	s.a.ns.Run(fix)
 	s.a.awaitFinding(codes.HostPortUndecided, reconcile.Advisory, "30080")
 	s.awaitHostPorts(outside4, []int{53, 443}, 8053, 8443)
 }
@@ -187,11 +184,11 @@ func TestAListThatCannotBeReadIsNamed(t *testing.T) {
 	s.a.ns.Run("ipset create other hash:ip; ipset create banned hash:net; ipset add banned " + beyond4)
 	s.a.close4("-A INPUT -m set --match-set banned src -j DROP\n-A INPUT -p udp --dport 443 -j ACCEPT")
 
-	note := s.a.awaitFinding(codes.FirewallListIgnored, reconcile.Note, "the ipset banned")
+	fix := s.a.awaitFinding(codes.FirewallListIgnored, reconcile.Note, "the ipset banned")
 	s.awaitHostPorts(beyond4, []int{443}, 8443)
 	require.NotContains(t, s.a.ns.Run("iptables -S FORWARD"), "--match-set", "its owner could not destroy the set")
 
-	s.a.ns.Run(commandIn(note))
+	s.a.ns.Run(fix)
 	s.a.awaitFinding(codes.FirewallListIgnored, reconcile.Note)
 	s.awaitHostPorts(beyond4, []int{443})
 	s.awaitHostPorts(outside4, []int{443}, 8443)

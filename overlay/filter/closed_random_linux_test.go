@@ -400,7 +400,9 @@ func (s *guardedSite) requireListsDoNotApply(tool string) {
 	s.restart()
 
 	for r, want := range map[receiver][]string{
-		process: at("443/tcp", "443/udp", "80/tcp", "80/udp"), nodePort: at("22/tcp", "22/udp"), hostPort: at("22/tcp", "22/udp"),
+		process:  at("443/tcp", "443/udp", "80/tcp", "80/udp"),
+		nodePort: at("22/tcp", "22/udp"),
+		hostPort: at("22/tcp", "22/udp"),
 	} {
 		rig.Retry(s.t, "the verdicts for a listed client", func() error { return compareReached(want, s.reached(ways, r)) })
 	}

@@ -220,8 +220,8 @@ func New(b overlay.Backend, c Config) (*Backend, error) {
 // exemptMembers returns the destinations that are not masqueraded: the prefixes, multicast and broadcast. It omits
 // prefixes that others contain, because the ranges of an nftables set must not overlap.
 //
-// It adds the unspecified addresses, which no packet has as its destination. Earlier releases remove them, and so turn
-// off the chain that masquerades.
+// It adds the unspecified addresses, which no packet has as its destination. The rules of ab251a6772 masquerade only
+// while the sets have them, and an upgrade may write the sets before it replaces those rules.
 func exemptMembers(prefixes []netip.Prefix) (members []member) {
 	prefixes = slices.Clone(prefixes)
 	for _, p := range []string{"224.0.0.0/4", "255.255.255.255/32", "ff00::/8", "0.0.0.0/32", "::/128"} {

@@ -5,6 +5,6 @@
 //   - The bridge does not flood unicast frames to it. It still learns, so that the agent can pin further addresses.
 //   - A [Table] drops its ARP and neighbor discovery for the addresses of others.
 //
-// The first two end with the link. The table outlives it, and nothing updates the table after a rollback. So its rules
-// apply only to the links in [Group], which a link of an older plugin never joins, whatever its name, index or IP.
+// The first two end with the link. The table outlives it, so its rules apply only to the links in [Group], which a new
+// link with the same name, index or IP has not joined yet.
 package neighbor

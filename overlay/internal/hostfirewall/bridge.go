@@ -51,7 +51,8 @@ func nodeAddresses(links []hostnet.Link, cidr netip.Prefix) (all []netip.Addr) {
 }
 
 // routedSamples returns the packets of all paths for a node with routed pods. Its peers have the next address.
-func routedSamples(r *hostnet.Routes, masquerade bool, tunnel string, cidr netip.Prefix, node netip.Addr) []firewall.Packet {
+func routedSamples(r *hostnet.Routes, masquerade bool, tunnel string, cidr netip.Prefix, node netip.Addr,
+) []firewall.Packet {
 	self := overlay.Peer{Underlay: node, PodCIDRs: []netip.Prefix{cidr}}
 	tunneled, direct := self, self
 	tunneled.Underlay = node.Next()

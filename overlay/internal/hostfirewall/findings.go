@@ -84,12 +84,13 @@ func (h closedHost) undecidedFinding(mapped []firewall.HostPort) reconcile.Findi
 
 	f := reconcile.Finding{Level: reconcile.Advisory, Code: codes.HostPortUndecided, Subject: h.UndecidedBy}
 	f.Message = "cannot evaluate a rule in or behind " + h.UndecidedBy +
-		" that may drop packets, so host ports and NodePorts stay closed at " + enumerateSome(names)
+		" that may drop packets, so the clients that it can match reach no host port or NodePort at " +
+		enumerateSome(names)
 
 	rule := h.route(h.Undecided[0].Protocol, h.PodCIDR.String(), "POD_PORT")
 	if len(mapped) > 0 {
 		p := mapped[0]
-		f.Level, f.Message = reconcile.Warning, f.Message+"; pods have "+nameHostPorts(mapped)
+		f.Level, f.Message = reconcile.Warning, f.Message+"; that affects "+nameHostPorts(mapped)
 		rule = h.route(p.Protocol, p.PodCIDR.String(), fmt.Sprint(p.PodPort))
 	}
 	f.Fix = "to open one, allow it before that rule, or add a rule for its pod's port, as in `" + rule + "`"

@@ -83,7 +83,9 @@ func statefulReason(tracked, untracked firewall.Result) string {
 // requiredNAT names the chain whose NAT the packets to the peers need, or returns "".
 // A catch-all masquerade rule must not apply if the link has the node's address: the peers' source filter would drop
 // packets from another address.
-func (s *Inspector) requiredNAT(result firewall.Result, n *Nodes, r *hostnet.Routes, link string) (chain, reason string) {
+func (s *Inspector) requiredNAT(result firewall.Result, n *Nodes, r *hostnet.Routes, link string) (
+	chain, reason string,
+) {
 	switch {
 	case result.DNAT != "":
 		return result.DNAT, result.DNAT + " translates the destination"
