@@ -361,12 +361,26 @@ func TestFollowingTheHostsRulesIsNoDrift(t *testing.T) {
 	s.awaitHostPorts(outside4, []int{443}, 8443)
 	require.Zero(t, rig.Repairs(t, s.a.engine))
 
-	for _, flush := range []string{"iptables -F FORWARD", "iptables -F; iptables -X"} {
-		before := rig.Repairs(t, s.a.engine)
-		s.a.ns.Run(flush + "; iptables -A INPUT -p udp --dport 443 -j ACCEPT")
-		s.awaitHostPorts(outside4, []int{443}, 8443)
-		s.a.eventually("a repair", func() bool { return rig.Repairs(t, s.a.engine) > before })
-	}
+	s.a.ns.Run("iptables -F FORWARD")
+	s.awaitHostPorts(outside4, []int{443}, 8443)
+	s.a.eventually("a repair", func() bool { return rig.Repairs(t, s.a.engine) > 0 })
+}
+
+// Scripts begin like this, and stop if a chain cannot be deleted.
+func TestAFlushedTableCanDeleteAllItsChains(t *testing.T) {
+	t.Parallel()
+	s := newGuardedSite(t, filter.Config{})
+	s.a.mapPort(443)
+	const rules = "-A INPUT -s 198.51.100.0/24,203.0.113.0/24 -j DROP\n-A INPUT -p udp --dport 443 -j ACCEPT"
+	s.a.close4(rules)
+	s.awaitHostPorts(outside4, []int{443}, 8443)
+
+	s.a.ns.Run("iptables -F")
+	s.a.eventually("a repair", func() bool { return s.a.ownRules() > 0 })
+	s.a.ns.Run("iptables -X")
+
+	s.a.close4(rules)
+	s.awaitHostPorts(outside4, []int{443}, 8443)
 }
 
 func TestTwoNetworksShareAClosedHostAndLeaveNothing(t *testing.T) {

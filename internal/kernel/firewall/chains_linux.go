@@ -93,6 +93,9 @@ func portChains(sections []section) (chains [][]forwardRule, omittedBans int) {
 			chains[0] = append(chains[0], s.restrict(forwardRule{verdict: back}, allPorts()))
 		}
 	}
+	if len(chains[0]) == 0 { // After "iptables -F", any chain of ours would make a script's "iptables -X" fail.
+		return nil, omittedBans
+	}
 	return chains, omittedBans
 }
 

@@ -183,7 +183,14 @@ func (r forwardRule) conntrackExpressions() nft.Expr {
 		return nft.Has(nft.State, ctEstablished|ctRelated)
 	}
 
-	all := nft.Has(nft.Status, ctDNAT)
+	// nft(8) prints the protocol as a part of the pod's port, and needs it before it reads the original port back.
+	var all nft.Expr
+	port := func(number int) []byte { return binary.BigEndian.AppendUint16(nil, uint16(number)) }
+	if r.podPort != 0 {
+		all = nft.Is(nft.Port, port(int(r.podPort))...)
+	}
+
+	all = append(all, nft.Has(nft.Status, ctDNAT)...)
 	if r.at.IsValid() {
 		field := nft.OriginalDest6
 		if r.at.Addr().Is4() {
@@ -192,13 +199,8 @@ func (r forwardRule) conntrackExpressions() nft.Expr {
 		at := nft.RangeOf(r.at)
 		all = append(all, nft.Between(field, at.First.AsSlice(), at.Last.AsSlice())...)
 	}
-
-	port := func(number int) []byte { return binary.BigEndian.AppendUint16(nil, uint16(number)) }
 	if r.protocol != 0 && r.ports != allPorts() {
 		all = append(all, nft.Between(nft.OriginalPort, port(r.ports.first), port(r.ports.last))...)
-	}
-	if r.podPort != 0 {
-		all = append(all, nft.Is(nft.Port, port(int(r.podPort))...)...)
 	}
 	return all
 }

@@ -77,7 +77,7 @@ const (
 	legacyInterval     = 2 * time.Second        // iptables-legacy has no generation that tells of a change.
 
 	// settleTime is how long rules that accept must be missing before their ports close. For each ban, ufw empties its
-	// chain and then fills it again.
+	// chain and then fills it again. A flush of all rules counts at once.
 	settleTime = 2 * time.Second
 )
 
@@ -103,7 +103,8 @@ func (v *inputCache) refresh(s *reader, bases []baseChain, a Admission) error {
 		return err
 	}
 
-	if sameHost && in.accepts < v.accepts && !v.hasSettled() {
+	mayBeRefilled := sameHost && 0 < in.accepts && in.accepts < v.accepts
+	if mayBeRefilled && !v.hasSettled() {
 		s.expireAt(v.shrunkAt.Add(settleTime))
 	} else {
 		*v = inputCache{inputPolicy: in.policy(), uplinks: a.Uplinks, addresses: a.Addresses, accepts: in.accepts}

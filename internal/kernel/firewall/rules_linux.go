@@ -97,6 +97,10 @@ func (f familyRules) ofNodes() (all []forwardRule) {
 // Those for the host's addresses depend on no mapping, so they are ready for a new pod, and also cover NodePorts and
 // the host ports of other programs. At any other address, DNAT may be for a ClusterIP, so only our mappings count.
 func (f familyRules) ofExternalHosts() (all []forwardRule) {
+	if len(f.chains) == 0 {
+		return nil
+	}
+
 	for _, at := range f.Addresses {
 		all = append(all, f.toPods(forwardRule{state: translated, at: hostPrefix(at), verdict: jump})...)
 	}
