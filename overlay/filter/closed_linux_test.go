@@ -182,6 +182,7 @@ func TestAListThatCannotBeReadIsNamed(t *testing.T) {
 	s := newGuardedSite(t, filter.Config{})
 	s.a.mapPort(443)
 	s.a.ns.Run("ipset create other hash:ip; ipset create banned hash:net; ipset add banned " + beyond4)
+	s.a.ns.Run("iptables -t mangle -N zone; iptables -t mangle -A PREROUTING -m set --match-set banned src -g zone")
 	s.a.close4("-A INPUT -m set --match-set banned src -j DROP\n-A INPUT -p udp --dport 443 -j ACCEPT")
 
 	fix := s.a.awaitFinding(codes.FirewallListIgnored, reconcile.Note, "the ipset banned")
@@ -258,6 +259,9 @@ func TestTheWidestBansFit(t *testing.T) {
 	for name, load := range map[string]func(*node){
 		"rules": func(n *node) {
 			n.close4(":logdrop -\n-A logdrop -j DROP\n" + each("-A INPUT -s %s -j logdrop", bans))
+		},
+		"both directions": func(n *node) { // Each rule for a destination splits the addresses at which ports may be.
+			n.close4(each("-A INPUT -s %s -j DROP", bans) + each("-A INPUT -d %s -j DROP", bans[:1000]))
 		},
 		"a set": func(n *node) {
 			n.ns.Exec("table ip jail { set bans { type ipv4_addr; flags interval; elements = { "+strings.Join(bans, ",")+

@@ -115,7 +115,7 @@
 // An accept in one table does not undo a drop in another. [Backend.Obstacles] names the chains that drop packets of the
 // network or redirect the port of the tunnel, and by default the backend adds rules to forward chains with the policy
 // drop. Watch looks at the firewall and the routes every two seconds, and less often the more rules and routes it has
-// to read. Tables of iptables-legacy above 8 MB are not read.
+// to read. Obstacles does not read tables of iptables-legacy above 8 MB.
 //
 // Obstacles also reports an IPVS service on the tunnel's port. It doesn't detect one that matches a fwmark or all
 // ports, which kube-proxy never creates, or a redirection of the former port while the VXLAN port changes.

@@ -125,7 +125,7 @@ func (v *inputCache) hasSettled() bool {
 
 // legacyInput returns the chains of iptables-legacy that packets to the host traverse.
 func legacyInput(work *int) ([]baseChain, error) {
-	bases, err := legacyBases(work)
+	bases, err := legacyBases(maxInputBytes, work)
 	if err != nil && !errors.Is(err, unix.EPERM) { // nftables does not need CAP_NET_RAW
 		return nil, err
 	}

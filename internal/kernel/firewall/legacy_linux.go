@@ -46,13 +46,17 @@ func legacyFamilies() []legacy {
 	}
 }
 
-// maxLegacyBytes limits the size of a table to about 25,000 rules, because the kernel returns only whole tables.
-const maxLegacyBytes = 8 << 20
+// These limit the size of a table, because the kernel returns only whole ones. A simulation can do without a table of
+// more than about 25,000 rules, but the verdicts of host ports must not depend on the number of bans.
+const (
+	maxSimulatedBytes = 8 << 20
+	maxInputBytes     = 128 << 20
+)
 
 // legacyBases returns the built-in chains in the namespace of the calling thread. It reads the rules of a table when
 // they are first needed, and keeps only one table. Without CAP_NET_RAW it returns an error.
-func legacyBases(work *int) (bases []baseChain, err error) {
-	loaded := &legacyRules{work: work}
+func legacyBases(maxBytes int, work *int) (bases []baseChain, err error) {
+	loaded := &legacyRules{maxBytes: maxBytes, work: work}
 	for _, l := range legacyFamilies() {
 		names, _ := os.ReadFile("/proc/thread-self/net/" + l.names) // missing on a kernel without iptables-legacy
 		for table := range strings.FieldsSeq(string(names)) {
@@ -73,7 +77,7 @@ func (l legacy) bases(table string, info []byte, loaded *legacyRules) (bases []b
 	hooks, size := field(32), field(80) // valid_hooks is a bit mask; size is in bytes
 
 	for hook, name := range []string{"PREROUTING", "INPUT", "FORWARD", "OUTPUT", "POSTROUTING"} {
-		if hooks&(1<<hook) == 0 || size > maxLegacyBytes {
+		if hooks&(1<<hook) == 0 || size > loaded.maxBytes {
 			continue
 		}
 
@@ -100,9 +104,10 @@ func (l legacy) bases(table string, info []byte, loaded *legacyRules) (bases []b
 
 // legacyRules has the rules of the table that was read last.
 type legacyRules struct {
-	name   string
-	buffer []byte
-	work   *int
+	name     string
+	buffer   []byte
+	maxBytes int
+	work     *int
 }
 
 // load returns the entries of a table. It asks the kernel unless that table was the last one read.

@@ -179,9 +179,7 @@ func (t *sweep) piecesOf(r rule, hook int) (all []piece, final bool) {
 
 		if limits == nil {
 			limits = boundsOf(r, p)
-			for _, l := range limits.unread {
-				t.lists[l] = t.lists[l] || hook != nft.Input
-			}
+			t.recordLists(limits.unread, hook, rough.verdict)
 		}
 		p.ordinary = limits
 		return t.tryCells(r, p)
@@ -192,6 +190,15 @@ func (t *sweep) piecesOf(r rule, hook int) (all []piece, final bool) {
 	}
 	t.work += sweepWorkPerObject / 3 // This is for reading the rule.
 	return all, final
+}
+
+// recordLists records the lists of a rule. In prerouting, they matter only if it drops packets.
+func (t *sweep) recordLists(lists []List, hook int, v verdict) {
+	for _, l := range lists {
+		if hook != nft.Prerouting || v == drop {
+			t.lists[l] = t.lists[l] || hook != nft.Input
+		}
+	}
 }
 
 // forEachLink returns the pieces for probes that differ only in their links. Most rules treat them all alike.
