@@ -20,15 +20,15 @@ type attempt struct {
 	at       time.Time
 	due      time.Time // earliest time of the next attempt
 	err      error     // nil: it succeeded
+	routine  bool      // it is a [correction] that gives no reason to worry, so its back-off is not reported
 }
 
 // maxRepairs is how often a key's repair may be undone before further repairs back off.
 const maxRepairs = 3
 
 // recordOutcome updates a key's attempt after a write, and reports whether the write succeeded.
-func (t *Table[K, V]) recordOutcome(ctx context.Context, r *round, c Write[K, V], isRepair bool, now time.Time) bool {
+func (t *Table[K, V]) recordOutcome(ctx context.Context, r *round, c change[K, V], err error, now time.Time) bool {
 	w := &t.work
-	err := c.Err
 	r.active = true
 	if err != nil && ctx.Err() != nil {
 		w.needsObserve = true // interrupted by the end of Run, not failed
@@ -38,21 +38,26 @@ func (t *Table[K, V]) recordOutcome(ctx context.Context, r *round, c Write[K, V]
 		w.writes.Add(1)
 	}
 
-	a := w.attempts[c.Key]
+	if err == nil && c.isExpected {
+		t.recordCorrection(r, c, now)
+		return true
+	}
+
+	a := w.attempts[c.key]
 	lastSucceeded := a != nil && a.err == nil
 	if err == nil && !lastSucceeded {
-		delete(w.warned, c.Key) // log the next failure at once
+		delete(w.warned, c.key) // log the next failure at once
 	}
 
 	switch {
-	case err == nil && !isRepair: // the caller changed the key, and takeChanges has dropped its earlier attempts
+	case err == nil && !c.isRepair: // the caller changed the key, and takeChanges has dropped its earlier attempts
 		return true
 	case a == nil || lastSucceeded != (err == nil): // failures and repairs are counted separately
 		a = &attempt{}
 	}
 
 	a.tries++
-	a.deleting = c.Op == Remove
+	a.deleting = c.op == Remove
 	a.err = err
 	a.at = now
 	a.due = now.Add(r.backoff(a.tries))
@@ -60,11 +65,11 @@ func (t *Table[K, V]) recordOutcome(ctx context.Context, r *round, c Write[K, V]
 		a.due = now.Add(r.backoff(a.tries - maxRepairs))
 	}
 
-	w.attempts[c.Key] = a
-	delete(w.failing, c.Key)
+	w.attempts[c.key] = a
+	delete(w.failing, c.key)
 	if err != nil {
-		w.failing[c.Key] = a
-		t.reportKey(r, c.Key, a)
+		w.failing[c.key] = a
+		t.reportKey(r, c.key, a)
 	}
 	return err == nil
 }
@@ -72,20 +77,36 @@ func (t *Table[K, V]) recordOutcome(ctx context.Context, r *round, c Write[K, V]
 // inBackoff reports whether a key has to wait for the end of its back-off. A key is contested if it differs although
 // its last operation succeeded recently.
 func (t *Table[K, V]) inBackoff(r *round, c change[K, V]) bool {
-	a := t.work.attempts[c.key]
+	a := t.lastAttempt(c)
 	if a == nil || !time.Now().Before(a.due) {
 		return false
 	}
 
-	if a.err == nil && t.work.failing[c.key] == nil {
-		t.work.failing[c.key] = a
+	known := t.work.failing[c.key] == a
+	t.work.failing[c.key] = a
+	if !known && !a.routine {
 		t.reportKey(r, c.key, a)
 	}
 	return true
 }
 
-// pruneAttempts runs after a full observation, and forgets the attempts of keys that have their desired value. It
-// drops a failure at once, and a repair once it has lasted for a while.
+// lastAttempt returns the attempt whose back-off applies to a change, or nil. A failure delays any write of its key,
+// but repairs and corrections do not delay each other.
+func (t *Table[K, V]) lastAttempt(c change[K, V]) *attempt {
+	a := t.work.attempts[c.key]
+	failed := a != nil && a.err != nil
+	if failed || !c.isExpected {
+		return a
+	}
+
+	if last := t.work.corrections[c.key]; last != nil {
+		return &last.attempt
+	}
+	return nil
+}
+
+// pruneAttempts runs after a full observation, and forgets the attempts that have had their effect. It drops a failure
+// or a correction at once, and a repair once it has lasted for a while.
 func (t *Table[K, V]) pruneAttempts(r *round, now time.Time) {
 	t.mu.Lock()
 	defer t.mu.Unlock()
@@ -102,15 +123,31 @@ func (t *Table[K, V]) pruneAttempts(r *round, now time.Time) {
 		}
 	}
 
-	for key, a := range w.attempts {
-		if !inSync(key) {
-			continue
+	for key := range w.failing {
+		if inSync(key) {
+			delete(w.failing, key)
 		}
-		delete(w.failing, key)
-		if a.err != nil || now.Sub(a.at) >= r.opts.settleTime() {
+	}
+
+	for key := range w.corrections {
+		if inSync(key) {
+			delete(w.corrections, key)
+		}
+	}
+
+	for key, a := range w.attempts {
+		resolved := a.err != nil && inSync(key)
+		settled := a.err == nil && now.Sub(a.at) >= r.opts.settleTime()
+		if resolved || (settled && t.hasNoDrift(key)) {
 			delete(w.attempts, key)
 		}
 	}
+}
+
+// hasNoDrift reports whether the last observation of a key has at most an expected difference. The caller holds t.mu.
+func (t *Table[K, V]) hasNoDrift(key K) bool {
+	applies, deletes := t.diffKey(t.work.seen, key, nil, nil)
+	return len(deletes) == 0 && (len(applies) == 0 || t.isExpected(applies[0]))
 }
 
 // retrySooner shortens the back-off of failures after a trigger, because their cause may be gone. However frequent
@@ -139,6 +176,7 @@ func (t *Table[K, V]) retryDue(now time.Time) bool {
 
 func (t *Table[K, V]) forgetAttempt(key K) {
 	delete(t.work.attempts, key)
+	delete(t.work.corrections, key)
 	delete(t.work.failing, key)
 }
 

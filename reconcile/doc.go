@@ -38,6 +38,8 @@
 //     until a second full observation confirms them.
 //   - A key that fails, or that another party keeps changing back, does not block other keys; it is retried with a
 //     back-off of its own. A panic in a store counts as such a failure.
+//   - A difference that comes from normal operation ([TableOptions].Expected) is no fight with another party, as long
+//     as writes correct it.
 //
 // The package uses neither the kernel nor netlink, starts no goroutine, and imports only the standard library. It is
 // not a workflow engine: operations on different keys must not depend on each other except through phases and After.

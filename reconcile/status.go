@@ -131,7 +131,9 @@ func (t *Table[K, V]) publish() {
 		s.Failing = append(s.Failing, w.observeError)
 	}
 	for _, a := range w.failing {
-		s.Failing = append(s.Failing, t.keyError(a))
+		if !a.routine {
+			s.Failing = append(s.Failing, t.keyError(a))
+		}
 	}
 	slices.SortFunc(s.Failing, func(a, b KeyError) int { return cmp.Compare(a.Key, b.Key) })
 

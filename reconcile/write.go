@@ -32,18 +32,23 @@ func (t *Table[K, V]) write(ctx context.Context, r *round, changes []change[K, V
 			return false
 		}
 
-		writes = t.appendOutstanding(r, batch, writes[:0])
-		if len(writes) == 0 {
+		batch = t.keepOutstanding(r, batch)
+		if len(batch) == 0 {
 			continue
+		}
+
+		writes = writes[:0]
+		for _, c := range batch {
+			writes = append(writes, Write[K, V]{Op: c.op, Key: c.key, Desired: c.desired, Observed: c.observed})
 		}
 
 		err := callStore(ctx, r.opts.Timeout, func(ctx context.Context) error { return do(ctx, writes) })
 		now := time.Now()
-		for _, w := range writes {
+		for i, w := range writes {
 			if w.Err == nil {
 				w.Err = err
 			}
-			if t.recordOutcome(ctx, r, w, batch[0].isRepair, now) {
+			if t.recordOutcome(ctx, r, batch[i], w.Err, now) {
 				t.rememberWrite(r, w)
 			}
 		}
@@ -51,17 +56,19 @@ func (t *Table[K, V]) write(ctx context.Context, r *round, changes []change[K, V
 	return true
 }
 
-// appendOutstanding appends the changes that are still wanted and do not wait for a back-off, with their current
-// desired values.
-func (t *Table[K, V]) appendOutstanding(r *round, changes []change[K, V], writes []Write[K, V]) []Write[K, V] {
+// keepOutstanding returns the changes that are still wanted and do not wait for a back-off, with their current desired
+// values. It overwrites its argument.
+func (t *Table[K, V]) keepOutstanding(r *round, changes []change[K, V]) []change[K, V] {
+	kept := changes[:0]
 	for _, c := range changes {
 		want, wanted := t.desiredValue(c.key)
 		stillNeeded := wanted == (c.op != Remove)
 		if stillNeeded && !t.inBackoff(r, c) {
-			writes = append(writes, Write[K, V]{Op: c.op, Key: c.key, Desired: want, Observed: c.observed})
+			c.desired = want
+			kept = append(kept, c)
 		}
 	}
-	return writes
+	return kept
 }
 
 func (t *Table[K, V]) writeOne(ctx context.Context, writes []Write[K, V]) error {
