@@ -63,7 +63,7 @@ type neighbors struct {
 // An exposure describes the missing protections; it is zero without any.
 type exposure struct {
 	text    string
-	damaged bool // another program has changed the rules
+	damaged bool // another program has changed the rules, or removed elements
 }
 
 func newNeighbors(c Config) *neighbors {

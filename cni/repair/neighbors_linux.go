@@ -3,6 +3,7 @@ package repair
 import (
 	"context"
 	"errors"
+	"fmt"
 	"maps"
 	"net/netip"
 	"slices"
@@ -59,7 +60,9 @@ func (s neighborStore) withTable(ctx context.Context, conn *nft.Conn, do func([]
 // A tableCache spares a pod's start the reading of the whole table.
 type tableCache struct {
 	content neighbor.Content // it may lack the elements that plugins have added since
-	readAt  time.Time        // zero: the cache is invalid
+	readAt  time.Time        // zero: content is invalid
+
+	lastRight neighbor.Content // the elements when they last needed no change
 }
 
 var errNotCached = errors.New("only the table has the IPs of a new pod")
@@ -87,7 +90,7 @@ func (s neighborStore) withCache(ctx context.Context, table *neighbor.Table, do 
 func (s neighborStore) withContent(
 	ctx context.Context, table *neighbor.Table, addrs *addressing, do func([]change) error,
 ) error {
-	s.cache = tableCache{}
+	s.cache.readAt = time.Time{}
 	rules, err := s.ruleChanges(table, addrs)
 	if err != nil {
 		return err
@@ -97,7 +100,7 @@ func (s neighborStore) withContent(
 		return err
 	}
 	if len(rules) == 0 {
-		s.cache = tableCache{content: have, readAt: time.Now()}
+		s.cache.content, s.cache.readAt = have, time.Now()
 	}
 
 	return s.withPorts(ctx, have.Owners(), func(b *bridgeLook) error {
@@ -108,18 +111,35 @@ func (s neighborStore) withContent(
 // elementChanges returns the change that writes the elements, unless the table has them.
 func (s neighborStore) elementChanges(table *neighbor.Table, have, want neighbor.Content) []change {
 	if maps.Equal(have, want) {
+		s.cache.lastRight = want
 		return nil
 	}
 
 	update := func() error {
 		err := table.Update(have, want)
-		s.cache.content = want
 		if err != nil {
-			s.cache = tableCache{}
+			s.cache.readAt = time.Time{}
+			return err
 		}
-		return err
+
+		s.cache.content, s.cache.lastRight = want, want
+		return nil
 	}
-	return []change{{exposure{text: "the table " + table.Conn.Name + " has outdated addresses"}, update}}
+
+	// The numbers show the engine that writes take effect, even if a drain deletes a pod between any two looks.
+	text := fmt.Sprintf("the table %s has outdated addresses (%d elements, wanted: %d)",
+		table.Conn.Name, len(have), len(want))
+	return []change{{exposure{text: text, damaged: s.hasLost(have, want)}, update}}
+}
+
+// hasLost reports whether the table lacks a wanted element that it once had. Only another program removes those.
+func (s neighborStore) hasLost(have, want neighbor.Content) bool {
+	for e := range want {
+		if s.cache.lastRight[e] && !have[e] {
+			return true
+		}
+	}
+	return false
 }
 
 // ruleChanges returns the change that writes the rules, unless they are in force.

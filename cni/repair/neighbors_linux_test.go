@@ -437,6 +437,24 @@ func TestTheProtectionIsRepaired(t *testing.T) {
 	})
 }
 
+func TestOnlyLostElementsAreDrift(t *testing.T) {
+	onAgentsBridge(t, func(t *testing.T, n *node) {
+		n.attach("stays")
+		n.keep()
+		ports := func() int { return strings.Count(n.run("nft", "list set "+neighborsTable+" ports"), "veth") }
+
+		for i := range 6 {
+			n.detach(n.attach(fmt.Sprint("job", i)))
+			rig.Await(t, "the deleted pod's elements are gone", func() bool { return ports() == 1 })
+		}
+		require.Zero(t, rig.Repairs(t, n.engine))
+
+		n.run("nft", "flush set "+neighborsTable+" ports")
+		rig.Await(t, "the lost element is back", func() bool { return ports() == 1 })
+		require.EqualValues(t, 1, rig.Repairs(t, n.engine))
+	})
+}
+
 // The target that protects ports comes later in the round, and pods send as soon as their ports are up.
 func TestPortsRejoinABridgeWithTheirProtection(t *testing.T) {
 	onAgentsBridge(t, func(t *testing.T, n *node) {
