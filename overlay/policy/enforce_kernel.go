@@ -84,6 +84,7 @@ func (k *kernel) Observe(ctx context.Context) (map[string]layout, error) {
 		have.bypassed = have.filtersBridge() && !k.bridgeCallsRules()
 		have.portsDrifted = !k.observePorts(ctx, have.Sets, rules)
 		have.portsIntact = !have.portsDrifted || k.hasPorts(k.isolatedPorts)
+		have.portsWritten = k.isolatedPorts
 		k.bridgeFiltered = have.filtersBridge() && !have.bypassed
 		return err
 	})

@@ -162,6 +162,29 @@ func TestADeletedPodIsNotDrift(t *testing.T) {
 	}
 }
 
+// If each observation of a drain looked like the one before, the engine would take the writes for ineffective.
+func TestEachDeletedPodIsAnotherDifference(t *testing.T) {
+	r := newTestNode(t).wire()
+	r.enforce(Cluster{
+		Pods:     []Pod{podAt(db, "db"), podAt(web, "web")},
+		Policies: []Policy{{Namespace: shop().Pods[db].Namespace, Ingress: &Isolation{}}},
+	})
+	r.stop()
+
+	var differences []layout
+	for _, pod := range []int{db, web} {
+		r.must(r.node.Conn.DelLink(r.node.Link(fmt.Sprint("port", pod))))
+		found, err := r.kernel.Observe(t.Context())
+		r.must(err)
+
+		have := found[r.config.table()]
+		require.True(t, have.portsDrifted && r.want.onlyLinksChanged(have))
+		r.must(r.kernel.Apply(t.Context(), r.config.table(), r.want, &have))
+		differences = append(differences, have)
+	}
+	require.NotEqual(t, differences[0], differences[1])
+}
+
 // The rules keep their comments, so only the listing of nft(8) shows the result.
 func TestEditedRulesAreRepaired(t *testing.T) {
 	testenv.Long(t)

@@ -115,6 +115,10 @@ type layout struct {
 	portsDrifted bool // the ports that the kernel isolates are not those of the isolated pods
 	portsIntact  bool // they are as we left them, so any difference comes from a pod's link
 
+	// portsWritten is only observed. It shows the engine that writes take effect, even if a drain deletes a pod between
+	// any two observations.
+	portsWritten isolatedPorts
+
 	// epoch counts changes to isolated pods. Such a pod may have a new link even if its rules are the same.
 	epoch uint64
 	// changedIPs holds the IPs of these pods, and reusedIPs those that an attachment gave to another pod.
