@@ -30,7 +30,8 @@ func TestTheLogLimitsRepeats(t *testing.T) {
 		out.Reset()
 		time.Sleep(logWindow)
 		log.Warn("equal", "key", 1)
-		assert.Regexp(t, "^.*message=equal lines=190\n.*message=similar lines=80\n.*msg=equal key=1\n$", out.String())
+		assert.Regexp(t, "^.*WARN.*message=equal lines=190\n.*INFO.*message=similar lines=80\n.*msg=equal key=1\n$",
+			out.String())
 	})
 }
 

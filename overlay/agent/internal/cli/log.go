@@ -62,7 +62,7 @@ func (l limitedLog) Handle(ctx context.Context, r slog.Record) error {
 	for attr := range r.Attrs {
 		line = fmt.Appendln(line, attr)
 	}
-	if !l.counts.admit(ctx, r.Message, string(line)) {
+	if !l.counts.admit(ctx, r.Level, r.Message, string(line)) {
 		return nil
 	}
 	return l.Handler.Handle(ctx, r)
@@ -82,28 +82,36 @@ func (l limitedLog) WithGroup(name string) slog.Handler {
 type logCounts struct {
 	to slog.Handler
 
-	mu                      sync.Mutex
-	since                   time.Time
-	equal, similar, omitted map[string]int // equal is by whole line, the others are by message
+	mu             sync.Mutex
+	since          time.Time
+	equal, similar map[string]int      // by whole line, and by message
+	omitted        map[string]omission // by message
+}
+
+// An omission counts the omitted lines with one message. It is logged at their level, because a busy node is no fault.
+type omission struct {
+	level slog.Level
+	lines int
 }
 
 // admit counts a line, and reports whether it is within the limits.
-func (c *logCounts) admit(ctx context.Context, message, line string) bool {
+func (c *logCounts) admit(ctx context.Context, level slog.Level, message, line string) bool {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 
 	if time.Since(c.since) >= logWindow {
 		for _, message := range slices.Sorted(maps.Keys(c.omitted)) {
-			slog.New(c.to).WarnContext(ctx, "repeated lines were omitted", "message", message, "lines", c.omitted[message])
+			o := c.omitted[message]
+			slog.New(c.to).Log(ctx, o.level, "repeated lines were omitted", "message", message, "lines", o.lines)
 		}
 		c.since = time.Now()
 		c.equal = map[string]int{}
 		c.similar = map[string]int{}
-		c.omitted = map[string]int{}
+		c.omitted = map[string]omission{}
 	}
 
 	if c.equal[line] >= equalLines || c.similar[message] >= similarLines {
-		c.omitted[message]++
+		c.omitted[message] = omission{level: level, lines: c.omitted[message].lines + 1}
 		return false
 	}
 
