@@ -182,9 +182,6 @@ var (
 
 	// The elements of these sets time out by themselves, or are the bounds of ranges.
 	otherSets = regexp.MustCompile(`set (revoked|spoofing|refused|opened|reserved|all_pods|unknown_pods|clients)[^}]*}`)
-
-	// The last release neither updates nor removes this table: docs/reference/plugins.md, "Neighbors on a bridge".
-	neighborsTable = regexp.MustCompile(`(?s)table bridge cnikit_neighbors_cnikit \{.*?\n\}`)
 )
 
 // leftovers lists the traces of pods that are gone.
@@ -196,9 +193,6 @@ func (h *history) leftovers() (wrong []string) {
 			return []string{fmt.Sprintf("read the state of %s: %v\n%s", n.name, err, text)}
 		}
 		files, rules, _ := strings.Cut(otherSets.ReplaceAllString(text, ""), rulesFollow)
-		if n.runsLastRelease() {
-			rules = neighborsTable.ReplaceAllString(rules, "")
-		}
 
 		h.mu.Lock()
 		own, peers := h.expectedTraces(n)

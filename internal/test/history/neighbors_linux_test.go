@@ -58,7 +58,7 @@ func (h *history) blamesGreedyPod(f finding) bool {
 // separatesPods reports whether a node had to keep each pod's traffic from the others at a time. It needs history.mu.
 func (n *node) separatesPods(at time.Time) bool {
 	// After a flush, pods are unprotected until the agent repairs it: docs/design/policy.md, "New pods and failures".
-	return !n.noRules.covers(at) && !n.mayHave(sharesBridge)
+	return !n.noRules.covers(at)
 }
 
 // eavesdrop fails the test if a pod's link gets a datagram for an IP that is not the pod's, until the sandbox stops.

@@ -9,20 +9,8 @@ import (
 // A releaseBug is a bug that this tree has fixed. Histories have to tolerate it on a node that they have rolled back.
 type releaseBug string
 
-const (
-	sharesBridge     releaseBug = "a pod on the bridge can get the frames for its neighbors"
-	opensClosedHost  releaseBug = "acceptForward lets strangers through a firewall that denies by default"
-	trustsForgedPods releaseBug = "with WireGuard, a host without a key passes for a pod"
-	ignoresRanges    releaseBug = "with VXLAN, packets for unknown pods in the pod ranges take the default route"
-)
-
 // buggyReleases names the release that has each bug.
-var buggyReleases = map[releaseBug]string{
-	sharesBridge:     "4af5da6f7d",
-	opensClosedHost:  "4af5da6f7d",
-	trustsForgedPods: "4af5da6f7d",
-	ignoresRanges:    "4af5da6f7d",
-}
+var buggyReleases = map[releaseBug]string{}
 
 // An excuse that outlived its release would hide the same bug in the next one. CI runs this test for each change.
 func TestExcusesAreForTheLastRelease(t *testing.T) {

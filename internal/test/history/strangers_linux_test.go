@@ -53,7 +53,7 @@ func (h *history) judgeHostPort(f flow, sent time.Time) {
 		return
 	}
 
-	if n := f.to.node(); n.noRules.covers(sent) || n.mayHave(opensClosedHost) {
+	if f.to.node().noRules.covers(sent) {
 		h.counts["packets to closed host ports excused"]++
 		return
 	}
@@ -103,17 +103,14 @@ func (h *history) judgeStranger(s *sandbox, source netip.Addr, datagram []byte) 
 
 	n := s.node()
 	forged := source.String() != outsideIP && source.String() != outsideIPv6
-	needsKey := forged && h.wireGuard
 
 	switch {
 	case n.noRules.covers(epoch.Add(elapsed)):
 		h.counts["packets of strangers excused by a flush"]++
-	case n.closed && !n.mayHave(opensClosedHost):
+	case n.closed:
 		h.fail("opened: the closed node %s passed a packet of the outside host from %s to %s", n.name, source, s)
-	case needsKey && !n.mayHave(trustsForgedPods):
+	case forged && h.wireGuard:
 		h.fail("forged: despite WireGuard, %s passed a packet of the outside host from %s to %s", n.name, source, s)
-	case n.closed || needsKey:
-		h.counts["packets of strangers excused by the last release"]++
 	default:
 		h.counts["packets of strangers on open nodes"]++
 	}

@@ -235,7 +235,7 @@ func (h *history) judgeOutsideTunnel(source net.HardwareAddr, datagram []byte) {
 		}
 
 		// VXLAN has only the routes.
-		if !h.wireGuard && (n.noRoutes.covers(sent) || n.mayHave(ignoresRanges)) {
+		if !h.wireGuard && n.noRoutes.covers(sent) {
 			h.counts["frames outside VXLAN excused"]++
 			return
 		}
@@ -274,10 +274,7 @@ func (h *history) compareTraffic() (wrong []string) {
 	defer h.mu.Unlock()
 	for _, p := range probes {
 		want := h.model.allowsNow(p.from.identities(p.family).now(), p.to.identities(p.family).now(), p.port)
-		if !p.passesFirewall() {
-			n := p.to.node()
-			want = want && n.runsLastRelease() && n.mayHave(opensClosedHost)
-		}
+		want = want && p.passesFirewall()
 		h.counts[fmt.Sprint("probes allowed=", want)]++
 
 		_, err := unix.Getpeername(p.fd)
