@@ -28,6 +28,9 @@ func (h *history) heal() {
 
 	h.await(h.tracesOfFormerNodes, h.complaints, h.leftovers, h.compareTraffic,
 		h.failedChecks, h.complaints, h.compareTraffic)
+	for _, n := range h.members() {
+		n.judgeWarnings()
+	}
 	h.note("healed", "after %v", time.Since(began).Round(time.Second))
 	h.forget()
 }
@@ -72,6 +75,7 @@ func (h *history) forget() {
 	for _, n := range h.members() {
 		n.lostDELs, n.newcomer = false, false
 		n.ranLastRelease = n.runsLastRelease()
+		clear(n.faults)
 		n.noRules.end()
 		n.noRoutes.end()
 	}

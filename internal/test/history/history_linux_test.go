@@ -136,6 +136,7 @@ func (h *history) play(s step) {
 		return
 	}
 
+	h.recordFaults(s)
 	switch s.Do {
 	case "backend": // before the nodes join
 		h.useBackend(s.How)
@@ -157,6 +158,8 @@ func (h *history) play(s step) {
 		n.setAPI(s.How)
 	case "damage":
 		n.damage(s.How)
+	case "ban":
+		n.ban(s.Name)
 	case "disk":
 		n.setDisk(s.How)
 	case "reboot":

@@ -3,6 +3,7 @@ package history
 import (
 	"bytes"
 	"slices"
+	"strings"
 	"time"
 
 	"golang.org/x/sys/unix"
@@ -53,6 +54,15 @@ func (h *history) blamesGreedyPod(f finding) bool {
 	h.mu.Lock()
 	defer h.mu.Unlock()
 	return slices.ContainsFunc(h.pods, func(p *pod) bool { return p.Greedy && p.String() == f.Subject })
+}
+
+// namesGreedyPod reports whether a text names a pod that makes claims. An agent knows a pod only by its link while its
+// DEL is under way. It needs history.mu.
+func (h *history) namesGreedyPod(text string) bool {
+	named := func(name string) bool { return strings.Contains(text, "the pod "+name+" ") }
+	return slices.ContainsFunc(h.sandboxes, func(s *sandbox) bool {
+		return s.pod != nil && s.pod.Greedy && (named(s.pod.String()) || slices.ContainsFunc(s.links, named))
+	})
 }
 
 // separatesPods reports whether a node had to keep each pod's traffic from the others at a time. It needs history.mu.

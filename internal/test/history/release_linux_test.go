@@ -9,8 +9,12 @@ import (
 // A releaseBug is a bug that this tree has fixed. Histories have to tolerate it on a node that they have rolled back.
 type releaseBug string
 
+const callsWorkAFight releaseBug = "quick changes of pods or of the firewall are reported as a fight"
+
 // buggyReleases names the release that has each bug.
-var buggyReleases = map[releaseBug]string{}
+var buggyReleases = map[releaseBug]string{
+	callsWorkAFight: "ab251a6772",
+}
 
 // An excuse that outlived its release would hide the same bug in the next one. CI runs this test for each change.
 func TestExcusesAreForTheLastRelease(t *testing.T) {

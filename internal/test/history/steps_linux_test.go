@@ -18,7 +18,7 @@ import (
 type step struct {
 	Do     string     `json:"do"`
 	Node   string     `json:"node,omitempty"`
-	Name   string     `json:"name,omitempty"` // of a pod or namespace
+	Name   string     `json:"name,omitempty"` // of a pod or namespace, or a banned address
 	How    string     `json:"how,omitempty"`
 	CIDR   int        `json:"cidr,omitempty"`   // see podCIDRs
 	IP     int        `json:"ip,omitempty"`     // see hostIP
@@ -106,7 +106,11 @@ func generate(seed int) []step {
 	}
 	steps = append(steps, step{Do: "heal"})
 
-	for range episodes {
+	rushAt := g.IntN(episodes)
+	for i := range episodes {
+		if i == rushAt {
+			steps = append(steps, g.rush()...)
+		}
 		steps = append(steps, g.episode()...)
 	}
 	return steps
@@ -140,6 +144,20 @@ func (g *generator) episode() (steps []step) {
 	// This comes last, because a restart of the agent would hide what its lists have missed.
 	if g.IntN(3) > 0 {
 		steps = append(steps, g.missedChanges(pick(g, g.members()...))...)
+	}
+	return append(steps, step{Do: "heal"})
+}
+
+// rush replaces pods and bans addresses on all nodes, several times a second. That is ordinary work, and it has an
+// episode without faults, because those would explain too many warnings.
+func (g *generator) rush() (steps []step) {
+	for i := range stepsPerEpisode {
+		for _, node := range g.members() {
+			steps = append(steps,
+				step{Do: "restart", Name: g.podOn(node, namespaces...)},
+				step{Do: "ban", Node: node, Name: fmt.Sprint("198.51.100.", i)})
+		}
+		steps[len(steps)-1].Pause = pick(g, 100, 250, 400)
 	}
 	return append(steps, step{Do: "heal"})
 }

@@ -42,6 +42,17 @@ func (n *node) loadFirewall() {
 	}
 }
 
+// banScript drops an address at the top of INPUT, as fail2ban does.
+const banScript = `printf '*filter\n-I INPUT -s %s -j DROP\nCOMMIT\n' $1 | iptables-nft-restore --noflush`
+
+// ban adds an address to the block list of a closed node.
+func (n *node) ban(address string) {
+	if n.closed {
+		out, err := n.machine.Load().shell(banScript, address)
+		require.NoError(n.h.t, err, out)
+	}
+}
+
 // passesFirewall reports whether the firewall of the receiver's node admits a flow.
 func (f flow) passesFirewall() bool {
 	return f.from.pod != nil || !f.to.node().closed || f.to.pod.hostPort() < firstClosedPort

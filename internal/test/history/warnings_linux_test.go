@@ -1,0 +1,136 @@
+package history
+
+import (
+	"maps"
+	"os"
+	"regexp"
+	"slices"
+	"strings"
+
+	"github.com/stretchr/testify/require"
+
+	"github.com/cnikit/cnikit/internal/codes"
+	"github.com/cnikit/cnikit/reconcile"
+)
+
+// This file judges the agents' logs. They have each finding that the status has had, however briefly.
+
+// A fault is a kind of step that may cause warnings on a node.
+type fault string
+
+const (
+	apiOutage     fault = "API outage"
+	badDisk       fault = "bad disk"
+	damagedKernel fault = "damaged kernel"
+	newAddress    fault = "new address"
+	changedNodes  fault = "changed Nodes"
+	stoppedAgent  fault = "stopped agent"
+	abortedADD    fault = "aborted ADD"
+	troubledPeer  fault = "troubled peer"
+)
+
+// explanations has the warnings that each fault may cause.
+var explanations = map[fault]*regexp.Regexp{
+	apiOutage: anyOf("cannot be watched", "cannot watch", "127.0.0.1", "has not received",
+		codes.PolicySourceError, codes.StrandedPods),
+	badDisk:       anyOf("no space left on device", "read-only file system"),
+	damagedKernel: anyOf("cannot apply", "cannot delete", "cannot read", "more failures", codes.TargetFailing),
+	newAddress:    anyOf("no interface on this host has this address", codes.NodeAddressMissing),
+	changedNodes: anyOf("node has a problem", "deletes held back",
+		codes.NodeProblem, codes.UnknownTunnelSource, codes.DeletesHeld),
+	stoppedAgent: anyOf("request failed", "rules were lost", codes.TunnelDown), // wireguard-go ends with the agent
+	abortedADD:   anyOf("request failed"),
+	troubledPeer: anyOf("node is unreachable", codes.WireGuardNoHandshake),
+}
+
+// harmless has the warnings that need no fault.
+var harmless = anyOf(
+	"the socket is on a tmpfs",    // see bootScript
+	"repeated lines were omitted", // the first of them have been judged
+	"has not returned in time",    // plugins wait only a second for the agent, which a busy machine may exceed
+)
+
+func anyOf(texts ...string) *regexp.Regexp {
+	for i, text := range texts {
+		texts[i] = regexp.QuoteMeta(text)
+	}
+	return regexp.MustCompile(strings.Join(texts, "|"))
+}
+
+// recordFaults notes the faults that a step is about to inject.
+func (h *history) recordFaults(s step) {
+	var own, others []fault
+	switch s.Do {
+	case "api":
+		own = []fault{apiOutage}
+	case "disk":
+		own = []fault{badDisk}
+	case "agent", "release", "reboot":
+		own, others = []fault{stoppedAgent}, []fault{troubledPeer}
+	case "damage":
+		own, others = []fault{damagedKernel}, []fault{troubledPeer}
+	case "join":
+		others = []fault{changedNodes, troubledPeer}
+	case "leave", "rejoin", "readdress":
+		own, others = []fault{changedNodes, newAddress, stoppedAgent}, []fault{changedNodes, troubledPeer}
+	}
+
+	if s.How == withoutAPI {
+		own = append(own, apiOutage)
+	}
+	if s.Hit != nil || s.Do == "stop" || s.Do == "start" { // a start deletes any Pod of the same name
+		own, others = []fault{abortedADD}, []fault{abortedADD}
+	}
+
+	for _, n := range h.nodes {
+		faults := others
+		if n.name == s.Node {
+			faults = own
+		}
+		for _, f := range faults {
+			n.faults[f] = true
+		}
+	}
+}
+
+// judgeWarnings fails the test if the node's agents have logged a warning or an error since the last call that nothing
+// explains.
+func (n *node) judgeWarnings() {
+	m := n.machine.Load()
+	log, err := os.ReadFile(m.LogFile)
+	require.NoError(n.h.t, err)
+
+	for line := range strings.Lines(string(log[m.logJudged:])) {
+		if !strings.HasSuffix(line, "\n") { // the agent is still writing it
+			return
+		}
+		m.logJudged += len(line)
+
+		isWarning := strings.Contains(line, " level=WARN ") || strings.Contains(line, " level=ERROR ")
+		if isWarning && !n.explains(line) {
+			n.h.fail("unexplained: %s has had the faults %q, but logs: %s", n.name, slices.Sorted(maps.Keys(n.faults)), line)
+		}
+	}
+}
+
+// explains reports whether a warning follows from the test's setup, or from a fault since the node last healed.
+func (n *node) explains(line string) bool {
+	n.h.mu.Lock()
+	defer n.h.mu.Unlock()
+
+	switch {
+	case harmless.MatchString(line):
+		return true
+	case strings.Contains(line, codes.SpoofedPackets), strings.Contains(line, codes.ClaimRefused):
+		return n.h.namesGreedyPod(line)
+	case strings.Contains(line, reconcile.ErrContested.Error()): // no step fights with the agent
+		return n.mayHave(callsWorkAFight)
+	}
+
+	for f := range n.faults {
+		if explanations[f].MatchString(line) {
+			return true
+		}
+	}
+	return false
+}
