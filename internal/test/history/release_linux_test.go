@@ -9,11 +9,15 @@ import (
 // A releaseBug is a bug that this tree has fixed. Histories have to tolerate it on a node that they have rolled back.
 type releaseBug string
 
-const callsWorkAFight releaseBug = "quick changes of pods or of the firewall are reported as a fight"
+const (
+	callsWorkAFight    releaseBug = "quick changes of pods or of the firewall are reported as a fight"
+	warnsOfReplacedPod releaseBug = "the agent warns if a Pod is replaced while it publishes the pod's IPs"
+)
 
 // buggyReleases names the release that has each bug.
 var buggyReleases = map[releaseBug]string{
-	callsWorkAFight: "ab251a6772",
+	callsWorkAFight:    "ab251a6772",
+	warnsOfReplacedPod: "ab251a6772",
 }
 
 // An excuse that outlived its release would hide the same bug in the next one. CI runs this test for each change.

@@ -125,6 +125,8 @@ func (n *node) explains(line string) bool {
 		return n.h.namesGreedyPod(line)
 	case strings.Contains(line, reconcile.ErrContested.Error()): // no step fights with the agent
 		return n.mayHave(callsWorkAFight)
+	case strings.Contains(line, "reported a conflict (patch pods"):
+		return n.mayHave(warnsOfReplacedPod)
 	}
 
 	for f := range n.faults {

@@ -284,7 +284,7 @@ func (w *writer) sendWrites(ctx context.Context, writes []write) (next time.Time
 // tryWrite sends one write. If that fails, it doubles the previous pause and schedules a retry with jitter.
 func (w *writer) tryWrite(ctx context.Context, due write, pause time.Duration) attempt {
 	err := w.patch(ctx, due)
-	if err == nil || apierrors.IsNotFound(err) {
+	if err == nil || isPodGone(err) {
 		return attempt{write: due}
 	}
 
@@ -302,6 +302,13 @@ func (w *writer) tryWrite(ctx context.Context, due write, pause time.Duration) a
 		write: due, pause: pause, next: time.Now().Add(pause + rand.N(pause)),
 		err: fmt.Errorf("publish the addresses of pod %s/%s: %w; %s", due.pod.Namespace, due.pod.Name, err, fix),
 	}
+}
+
+// isPodGone reports whether a patch has failed because its Pod is deleted. If another Pod has taken the name, the API
+// server refuses the patch's UID, either as a conflict or as a change to an immutable field.
+func isPodGone(err error) bool {
+	cause, _ := apierrors.StatusCause(err, metav1.CauseTypeFieldValueInvalid)
+	return apierrors.IsNotFound(err) || apierrors.IsConflict(err) || cause.Field == "metadata.uid"
 }
 
 // patch sets the Pod's condition through the status subresource. It leaves retries to the caller.

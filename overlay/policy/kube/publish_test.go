@@ -10,6 +10,10 @@ import (
 
 	"github.com/stretchr/testify/require"
 	corev1 "k8s.io/api/core/v1"
+	apierrors "k8s.io/apimachinery/pkg/api/errors"
+	"k8s.io/apimachinery/pkg/api/validation"
+	"k8s.io/apimachinery/pkg/runtime/schema"
+	"k8s.io/apimachinery/pkg/util/validation/field"
 
 	"github.com/cnikit/cnikit/overlay/policy"
 )
@@ -171,6 +175,26 @@ func TestPublisherBacksOff(t *testing.T) {
 		c.pass(time.Second)
 		require.ElementsMatch(c, []string{"busy: 10.0.0.4", "later: 10.0.0.5"}, c.patches)
 	})
+}
+
+// A StatefulSet may replace a Pod while a write for it is under way.
+func TestAReplacedPodIsNoFailure(t *testing.T) {
+	inCluster(t, func(c *cluster) {
+		c.put(apiPolicy("shop", fromPods))
+		c.put(apiPod("web", "a"))
+		c.refusal = func(string) int { return http.StatusConflict }
+		p := c.publish(attachment("web", "10.0.0.2"))
+
+		c.pass(time.Minute)
+		c.wrote("web: 10.0.0.2")
+		require.NoError(c, p.err)
+	})
+
+	invalid := func(path *field.Path) error {
+		return apierrors.NewInvalid(schema.GroupKind{Kind: "Pod"}, "web", validation.ValidateImmutableField(1, 2, path))
+	}
+	require.True(t, isPodGone(invalid(field.NewPath("metadata", "uid"))))
+	require.False(t, isPodGone(invalid(field.NewPath("spec"))))
 }
 
 // The agent would log each new text as a new fault, and the last one as resolved.
