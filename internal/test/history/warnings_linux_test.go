@@ -25,7 +25,7 @@ const (
 	newAddress    fault = "new address"
 	changedNodes  fault = "changed Nodes"
 	stoppedAgent  fault = "stopped agent"
-	abortedADD    fault = "aborted ADD"
+	troubledPod   fault = "troubled pod"
 	troubledPeer  fault = "troubled peer"
 )
 
@@ -38,8 +38,9 @@ var explanations = map[fault]*regexp.Regexp{
 	newAddress:    anyOf("no interface on this host has this address", codes.NodeAddressMissing),
 	changedNodes: anyOf("node has a problem", "deletes held back",
 		codes.NodeProblem, codes.UnknownTunnelSource, codes.DeletesHeld),
-	stoppedAgent: anyOf("request failed", "rules were lost", codes.TunnelDown), // wireguard-go ends with the agent
-	abortedADD:   anyOf("request failed"),
+	stoppedAgent: anyOf("request failed", "deadline exceeded", "rules were lost",
+		codes.TunnelDown), // wireguard-go ends with the agent
+	troubledPod:  anyOf("request failed", "wait for lock"), // a stalled plugin may hold the node's lock
 	troubledPeer: anyOf("node is unreachable", codes.WireGuardNoHandshake),
 }
 
@@ -79,7 +80,7 @@ func (h *history) recordFaults(s step) {
 		own = append(own, apiOutage)
 	}
 	if s.Hit != nil || s.Do == "stop" || s.Do == "start" { // a start deletes any Pod of the same name
-		own, others = []fault{abortedADD}, []fault{abortedADD}
+		own, others = []fault{troubledPod}, []fault{troubledPod}
 	}
 
 	for _, n := range h.nodes {
