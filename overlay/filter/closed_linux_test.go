@@ -363,6 +363,10 @@ func TestFollowingTheHostsRulesIsNoDrift(t *testing.T) {
 
 	s.a.ns.Run("iptables -A INPUT -p udp --dport 443 -j ACCEPT")
 	s.awaitHostPorts(outside4, []int{443}, 8443)
+
+	s.a.ns.Exec("for i in $(seq 300); do iptables -I INPUT -s 100.64.$((i / 100)).$((i % 100 * 2)) -j DROP; done", "sh")
+	s.a.ns.Run("iptables -I INPUT -s " + beyond4 + " -j DROP")
+	s.awaitHostPorts(beyond4, []int{443})
 	require.Zero(t, rig.Repairs(t, s.a.engine))
 
 	s.a.ns.Run("iptables -F FORWARD")

@@ -41,6 +41,8 @@ type AdmitCache struct {
 	// Untouched is true if the last call found our rules as they were when they were last right. If they must change
 	// nevertheless, that is because the host's own rules or the nodes have.
 	Untouched bool
+	// Revision counts the changes of the rules that are needed.
+	Revision int
 
 	wanted, placed []string // the sorted comments of the rules that are needed, and of those that were last right
 

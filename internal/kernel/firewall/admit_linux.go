@@ -149,6 +149,9 @@ func (f *Firewall) planAdmit(s *reader, cache *AdmitCache, owner string, a Admis
 
 	slices.Sort(present)
 	slices.Sort(wanted)
+	if !slices.Equal(wanted, cache.wanted) {
+		cache.Revision++
+	}
 	cache.Opened, cache.wanted = opened, wanted
 	cache.Untouched = slices.Equal(present, cache.placed)
 	return changes, nil

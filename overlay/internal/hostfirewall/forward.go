@@ -67,7 +67,8 @@ type forwardState struct {
 	podCIDRs []netip.Prefix
 	differs  bool
 
-	untouched bool // nobody has changed our rules, so a difference is no drift
+	untouched bool // Nobody has changed our rules, so a difference is no drift.
+	revision  int  // It shows the engine that a difference is a new one, as in a burst of bans.
 }
 
 func isUntouched(_, observed forwardState) bool { return observed.untouched }
@@ -102,7 +103,7 @@ func (f forward) Observe(ctx context.Context) (map[string]forwardState, error) {
 	f.knowsLinks = false
 	have := f.desired()
 	right, err := f.admits(ctx, have)
-	have.differs, have.untouched = !right, f.cache.Untouched
+	have.differs, have.untouched, have.revision = !right, f.cache.Untouched, f.cache.Revision
 	f.inSync = f.inSync || right // a plan observes too, but repairs nothing
 	return map[string]forwardState{forwardKey: have}, err
 }
