@@ -38,8 +38,10 @@ func (h *host) enableUFW(t *testing.T) {
 	h.put(t, "ufw/user.rules", strings.Replace(string(rules), "### RULES ###\n", bans, 1))
 	h.put(t, "ufw/ufw.conf", "ENABLED=no\nLOGLEVEL=low\n")
 
-	h.do(t, "ufw allow 4789/udp", "ufw allow proto tcp from 10.244.0.0/16 to any port 6443,10250", "ufw allow 8080/tcp",
-		"ufw limit 8082/tcp", "ufw --force enable")
+	for _, pods := range []string{"10.244.0.0/16", "fd00::/16"} {
+		h.do(t, "ufw allow proto tcp from "+pods+" to any port 6443,10250")
+	}
+	h.do(t, "ufw allow 4789/udp", "ufw allow 8080/tcp", "ufw limit 8082/tcp", "ufw --force enable")
 	require.GreaterOrEqual(t, strings.Count(h.do(t, "iptables -S ufw-user-input"), "-j REJECT"), 1000)
 }
 
