@@ -127,7 +127,8 @@ func TestOrdinaryWorkIsNoFight(t *testing.T) {
 			w := newWorkplace(t)
 			looks := 0
 			w.showOnEachLook(func() int {
-				if looks++; looks%25 == 0 {
+				looks++
+				if looks%25 == 0 {
 					return wanted
 				}
 				return leftover

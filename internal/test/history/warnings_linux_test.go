@@ -35,7 +35,8 @@ var explanations = map[fault]*regexp.Regexp{
 		codes.PolicySourceError, codes.StrandedPods),
 	badDisk:       anyOf("no space left on device", "read-only file system"),
 	damagedKernel: anyOf("cannot apply", "cannot delete", "cannot read", "more failures", codes.TargetFailing),
-	newAddress:    anyOf("no interface on this host has this address", codes.NodeAddressMissing),
+	newAddress: anyOf("no interface on this host has this address", codes.NodeAddressMissing,
+		"the datapath has different settings"), // than the stored topology, after a bad disk or a kill
 	changedNodes: anyOf("node has a problem", "deletes held back",
 		codes.NodeProblem, codes.UnknownTunnelSource, codes.DeletesHeld),
 	stoppedAgent: anyOf("request failed", "deadline exceeded", "rules were lost",
