@@ -99,10 +99,10 @@ func (c Content) Reserve(addrs []netip.Addr) {
 
 // Owners returns the addresses of each port, by its name.
 func (c Content) Owners() map[string][]netip.Addr {
-	arp, solicitation, _ := claims()
+	_, allowing := setNames()
 	owners := map[string][]netip.Addr{}
 	for e := range c {
-		if e.set != arp.ownSet() && e.set != solicitation.ownSet() {
+		if !slices.Contains(allowing, e.set) {
 			continue
 		}
 

@@ -12,12 +12,14 @@ type releaseBug string
 const (
 	callsWorkAFight    releaseBug = "quick changes of pods or of the firewall are reported as a fight"
 	warnsOfReplacedPod releaseBug = "the agent warns if a Pod is replaced while it publishes the pod's IPs"
+	refusesOwnClaims   releaseBug = "a starting pod on the bridge may briefly be unable to advertise its IPv6 addresses"
 )
 
 // buggyReleases names the release that has each bug.
 var buggyReleases = map[releaseBug]string{
 	callsWorkAFight:    "ab251a6772",
 	warnsOfReplacedPod: "ab251a6772",
+	refusesOwnClaims:   "ab251a6772",
 }
 
 // An excuse that outlived its release would hide the same bug in the next one. CI runs this test for each change.

@@ -123,8 +123,10 @@ func (n *node) explains(line string) bool {
 	switch {
 	case harmless.MatchString(line):
 		return true
-	case strings.Contains(line, codes.SpoofedPackets), strings.Contains(line, codes.ClaimRefused):
+	case strings.Contains(line, codes.SpoofedPackets):
 		return n.h.namesGreedyPod(line)
+	case strings.Contains(line, codes.ClaimRefused):
+		return n.h.namesGreedyPod(line) || n.mayHave(refusesOwnClaims)
 	case strings.Contains(line, reconcile.ErrContested.Error()): // no step fights with the agent
 		return n.mayHave(callsWorkAFight)
 	case strings.Contains(line, "reported a conflict (patch pods"):
