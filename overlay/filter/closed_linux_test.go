@@ -196,6 +196,28 @@ func TestAListThatCannotBeReadIsNamed(t *testing.T) {
 	require.Empty(t, s.a.forwardFaults())
 }
 
+func TestAnAllowListThatCannotBeReadIsNotCalledABan(t *testing.T) {
+	t.Parallel()
+	for _, rules := range []string{
+		"-A INPUT -p udp --dport 443 -m recent --name knock --rcheck --seconds 600 -j ACCEPT",
+		"-A INPUT -p udp --dport 443 -m recent --name knock ! --rcheck --seconds 600 -j DROP\n" +
+			"-A INPUT -p udp --dport 443 -j ACCEPT",
+	} {
+		s := newGuardedSite(t, filter.Config{})
+		s.a.mapPort(443)
+		s.a.close4("-A INPUT -p udp --dport 7000 -m recent --name knock --set -j DROP\n" + rules)
+		s.knock(s.outside, beyond4, "192.0.2.1", unix.SOCK_DGRAM, 7000, true)
+
+		fix := s.a.awaitFinding(codes.FirewallListIgnored, reconcile.Note, "the recent list knock", "--seconds 600")
+		s.awaitHostPorts(beyond4, []int{443})
+
+		s.a.ns.Run(strings.NewReplacer("tcp", "udp", "POD_PORT", "8443").Replace(fix))
+		s.a.awaitFinding(codes.FirewallListIgnored, reconcile.Note)
+		s.awaitHostPorts(beyond4, []int{443}, 8443)
+		s.awaitHostPorts(outside4, []int{443})
+	}
+}
+
 // Such a set says nothing about the client.
 func TestASetOfTheHostsOwnPortsStaysClosed(t *testing.T) {
 	t.Parallel()

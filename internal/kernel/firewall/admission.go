@@ -114,6 +114,9 @@ type List struct {
 	Kind  ListKind
 	Name  string
 	Table string // Only an NFTSet has one, which begins with its family.
+
+	Seconds uint32 // A RecentList counts only the clients of so many seconds, or all if this is 0.
+	Allows  bool   // The rule favors the listed clients.
 }
 
 // A ListKind is the place of a [List] in the kernel, in the words for a message.

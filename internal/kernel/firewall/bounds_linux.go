@@ -23,7 +23,7 @@ type bounds struct {
 	// members has the nftables sets of clients for which the kernel is not asked. It has no addresses for those that
 	// cannot be read, because an ordinary client is in none.
 	members map[string][]nft.Range
-	unread  []List
+	unread  []List // Allows is true for those that the rule negates.
 
 	byPort    []ports
 	byAddress [2][]nft.Range // The index is an end.
@@ -156,10 +156,10 @@ func (b *bounds) addExtension(name []byte, info []byte) {
 			b.add(b.whole(end(i/2)), info[16*i:][:16])
 		}
 	case is("set", 4) && matchesSourceInSet(info):
-		b.unread = append(b.unread, List{Kind: IPSet, Name: ipsetName(readUint16(info))})
+		b.unread = append(b.unread, List{Kind: IPSet, Name: ipsetName(readUint16(info)), Allows: info[3]&1 != 0})
 	case is("recent", recentSize):
 		if r := decodeRecent(info); !r.adds && r.hits <= 1 { // With more hits it is a rate limit.
-			b.unread = append(b.unread, List{Kind: RecentList, Name: r.name})
+			b.unread = append(b.unread, List{Kind: RecentList, Name: r.name, Seconds: r.seconds, Allows: r.inverted})
 		}
 	}
 
@@ -232,7 +232,8 @@ func (b *bounds) operands(x *expression, p *probe) (all []operand) {
 // addLookup adds the bounds of the keys in a set.
 func (b *bounds) addLookup(lookup *expression, loaded map[int][]operand, sets *tableSets) {
 	name := lookup.attrs[unix.NFTA_LOOKUP_SET].Text()
-	set := sets.describe(name)
+	set, list := sets.describe(name), sets.listOf(name)
+	list.Allows = lookup.number(unix.NFTA_LOOKUP_FLAGS)&unix.NFT_LOOKUP_F_INV != 0
 
 	var key []operand
 	first := nft.Word(lookup.attrs[unix.NFTA_LOOKUP_SREG])
@@ -252,7 +253,7 @@ func (b *bounds) addLookup(lookup *expression, loaded map[int][]operand, sets *t
 	hasCatchAll := slices.ContainsFunc(elements, func(e nft.Element) bool { return e.Key == nil })
 	if onlySource && !isMap && !hasCatchAll {
 		members := rangesOf(elements, set.hasIntervals)
-		b.addList(sets.listOf(name), nft.Merge(members[:min(len(members), maxBanRules)]), ok && len(members) <= maxBanRules)
+		b.addList(list, nft.Merge(members[:min(len(members), maxBanRules)]), ok && len(members) <= maxBanRules)
 		return
 	}
 
@@ -269,7 +270,7 @@ func (b *bounds) addLookup(lookup *expression, loaded map[int][]operand, sets *t
 
 	b.cuts = before
 	if slices.ContainsFunc(key, func(o operand) bool { return o.field == source }) {
-		b.addList(sets.listOf(name), nil, false)
+		b.addList(list, nil, false)
 		return
 	}
 	for _, o := range key {

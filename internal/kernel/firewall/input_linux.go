@@ -185,7 +185,7 @@ func (in inputSweep) policy() (p inputPolicy) {
 			p.unread = append(p.unread, list)
 		}
 	}
-	slices.SortFunc(p.unread, func(a, b List) int { return cmp.Compare(a.String(), b.String()) })
+	slices.SortFunc(p.unread, List.compare)
 
 	p.trusted = trustedSources(p.entrances, in.addresses[0])
 	p.chains, p.omittedBans = portChains(in.sections(closed))

@@ -2,6 +2,7 @@ package firewall
 
 import (
 	"bytes"
+	"cmp"
 	"encoding/binary"
 	"fmt"
 
@@ -13,6 +14,11 @@ import (
 
 // This file has the matches of lists and limits. Their results depend on earlier packets or on other programs, so they
 // are known only for an ordinary client.
+
+func (l List) compare(o List) int {
+	return cmp.Or(cmp.Compare(l.String(), o.String()), cmp.Compare(l.Seconds, o.Seconds),
+		cmp.Compare(matches(l.Allows), matches(o.Allows)))
+}
 
 // ordinaryMSS is the maximum segment size in the SYN of an ordinary client.
 const ordinaryMSS = 1440
@@ -72,7 +78,7 @@ func ipsetName(index uint16) string {
 // A recentMatch is a struct xt_recent_mtinfo.
 type recentMatch struct {
 	name           string
-	hits           uint32
+	seconds, hits  uint32
 	adds, inverted bool
 }
 
@@ -81,7 +87,8 @@ const recentSize = 210
 func decodeRecent(info []byte) recentMatch {
 	const set = 1 << 1 // XT_RECENT_SET
 	return recentMatch{
-		name: unix.ByteSliceToString(info[10:recentSize]), hits: binary.NativeEndian.Uint32(info[4:]),
+		name:    unix.ByteSliceToString(info[10:recentSize]),
+		seconds: binary.NativeEndian.Uint32(info), hits: binary.NativeEndian.Uint32(info[4:]),
 		adds: info[8]&set != 0, inverted: info[9] != 0,
 	}
 }

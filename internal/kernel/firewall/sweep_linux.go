@@ -195,6 +195,7 @@ func (t *sweep) piecesOf(r rule, hook int) (all []piece, final bool) {
 // recordLists records the lists of a rule. In prerouting, they matter only if it drops packets.
 func (t *sweep) recordLists(lists []List, hook int, v verdict) {
 	for _, l := range lists {
+		l.Allows = l.Allows != (v == accept || v == back)
 		if hook != nft.Prerouting || v == drop {
 			t.lists[l] = t.lists[l] || hook != nft.Input
 		}

@@ -13,19 +13,20 @@ import (
 
 // Findings describes the last observation or call of [Inspector.Obstacles]. It does no I/O.
 func (f *Forwarding) Findings() (found reconcile.Findings) {
-	add := func(finding reconcile.Finding) {
-		if !slices.Contains(found, finding) { // Both families often have the same one.
-			found = append(found, finding)
-		}
-	}
-
 	for _, o := range f.Openings() {
 		if len(o.Closed) == 0 {
-			add(openedNote(o.Chain))
+			found = append(found, openedNote(o.Chain))
 		}
+
 		for _, h := range o.Closed {
 			for _, finding := range (closedHost{h}).findings() {
-				add(finding)
+				// Both families often have the same one, and so do several chains.
+				if h.PodCIDR.Addr().Is6() && !slices.Contains(found, finding) {
+					finding.Message = "over IPv6, " + finding.Message
+				}
+				if !slices.Contains(found, finding) {
+					found = append(found, finding)
+				}
 			}
 		}
 	}
@@ -93,7 +94,8 @@ func (h closedHost) undecidedFinding(mapped []firewall.HostPort) reconcile.Findi
 		f.Level, f.Message = reconcile.Warning, f.Message+"; that affects "+nameHostPorts(mapped)
 		rule = h.route(p.Protocol, p.PodCIDR.String(), fmt.Sprint(p.PodPort))
 	}
-	f.Fix = "to open one, allow it before that rule, or add a rule for its pod's port, as in `" + rule + "`"
+	f.Fix = "to open one, allow it before that rule; `" + rule + "` also works, " +
+		"but opens that port of pods to all clients and through all host ports"
 	return f
 }
 
@@ -103,16 +105,18 @@ func (h closedHost) listNote() reconcile.Finding {
 		names = append(names, "the "+l.String())
 	}
 	if h.OmittedBans > 0 {
-		names = append(names, fmt.Sprintf("%d of the narrowest bans", h.OmittedBans))
+		names = append(names, fmt.Sprintf("the %d narrowest of its bans", h.OmittedBans))
 	}
 
 	fix := "keep the bans in an ipset or an nftables set, and match that in the forward chain too"
 	if len(h.Unread) > 0 {
-		fix = "match each list in the forward chain too; for a list of bans, " + h.forwardList(h.Unread[0])
+		fix = "match each list in the forward chain too; " + h.forwardList(h.Unread[0])
 	}
 	return reconcile.Finding{
 		Level: reconcile.Note, Code: codes.FirewallListIgnored, Subject: "lists",
-		Message: "host ports and NodePorts do not follow " + enumerateSome(names), Fix: fix,
+		Message: "these parts of the host's firewall do not apply to host ports and NodePorts, or not in full: " +
+			enumerateSome(slices.Compact(names)),
+		Fix: fix,
 	}
 }
 
@@ -150,16 +154,28 @@ func (h closedHost) route(protocol, pods, port string) string {
 		h.Forward.Table, h.Forward.Name, h.header(), pods, protocol, port)
 }
 
-// forwardList says how to drop the forwarded packets of a list's clients.
+// forwardList says how to apply a list to forwarded packets.
 func (h closedHost) forwardList(l firewall.List) string {
+	purpose := "to ban its clients from all ports of pods"
+	nft, iptables := "drop", "-j DROP"
+	if l.Allows {
+		purpose = "to admit its clients to a port of pods"
+		nft, iptables = "tcp dport POD_PORT accept", "-p tcp --dport POD_PORT -j ACCEPT"
+	}
+
 	match := "-m set --match-set " + l.Name + " src"
 	switch l.Kind {
 	case firewall.NFTSet:
-		return fmt.Sprintf("add `ct status dnat %s saddr @%s drop` to a forward chain of its table", h.header(), l.Name)
+		return fmt.Sprintf("%s, its table needs a forward chain with `ct status dnat %s saddr @%s %s`",
+			purpose, h.header(), l.Name, nft)
 	case firewall.RecentList:
 		match = "-m recent --name " + l.Name + " --rcheck"
 	}
-	return fmt.Sprintf("run `%s -I FORWARD -m conntrack --ctstate DNAT %s -j DROP`", h.iptables(h.Forward), match)
+	if l.Seconds > 0 {
+		match += fmt.Sprint(" --seconds ", l.Seconds)
+	}
+	return fmt.Sprintf("%s, run `%s -I FORWARD -m conntrack --ctstate DNAT %s %s`",
+		purpose, h.iptables(h.Forward), match, iptables)
 }
 
 // iptables returns the program for a chain of iptables.
