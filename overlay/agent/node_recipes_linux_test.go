@@ -3,6 +3,7 @@ package agent_test
 import (
 	"os"
 	"regexp"
+	"strings"
 	"testing"
 
 	"github.com/stretchr/testify/require"
@@ -16,7 +17,9 @@ func (h *host) runRecipe(t *testing.T) {
 	t.Helper()
 	text, err := os.ReadFile("../../docs/run/prepare-hosts.md")
 	require.NoError(t, err)
-	commands := regexp.MustCompile(`(?m)^ip6?tables .*$`).FindAllString(string(text), -1)
+
+	_, recipe, _ := strings.Cut(string(text), "<!-- run: accept forward -->")
+	commands := regexp.MustCompile(`(?m)^ip6?tables .*$`).FindAllString(recipe, -1)
 	require.NotEmpty(t, commands)
 	h.do(t, commands...)
 }
