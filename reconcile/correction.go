@@ -11,10 +11,11 @@ import (
 // only has to work, so the engine observes the store right after it. Corrections have a back-off of their own, so that
 // they neither delay a repair nor hide a fight.
 type correction[V any] struct {
-	attempt            // tries counts the writes that found the same value
-	observed V         // what the last write found
-	writes   int       // whatever they found
-	since    time.Time // of the first write
+	attempt // Its tries count the writes in a row that found the same value.
+
+	observed V         // The last write found this value.
+	writes   int       // It counts all writes, whichever value they found.
+	since    time.Time // The first write happened then.
 }
 
 const (

@@ -47,7 +47,7 @@ type neighbors struct {
 	outdated    atomic.Bool                // the table may have changed, other than by the elements of new pods
 	unsettled   atomic.Bool                // a port may be a pod whose IPs are still to come
 
-	searches chan search // holds the one that waits
+	searches chan search // It holds the next search, if one is waiting.
 
 	mu      sync.Mutex
 	watched map[int]string // by index: the bridge, with the empty name, and the links that may be its pods

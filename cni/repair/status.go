@@ -21,7 +21,7 @@ import (
 type statusCheck struct {
 	plugin  plugin
 	network string
-	passed  atomic.Bool // at least once
+	passed  atomic.Bool // STATUS has succeeded at least once.
 }
 
 // run returns the error of STATUS, or nil if the plugin is not ours.

@@ -10,12 +10,12 @@ import (
 
 // An Admission describes the packets that [Firewall.Admit] accepts. Without PodCIDRs there are none.
 type Admission struct {
-	PodCIDRs []netip.Prefix // of this node
-	Tunnel   string         // the device; may be empty
-	PodLinks []string       // as in iptables, a final "+" makes a name a prefix
+	PodCIDRs []netip.Prefix // These are the Pod CIDRs of this node.
+	Tunnel   string         // It names the tunnel's device, and may be empty.
+	PodLinks []string       // As in iptables, a final "+" makes a name a prefix.
 
-	Uplinks   []string     // the links on which external hosts may arrive; a shared bridge is in PodLinks too
-	Addresses []netip.Addr // of the host, at which external hosts may reach host ports
+	Uplinks   []string     // External hosts may arrive on these links. A shared bridge is in PodLinks too.
+	Addresses []netip.Addr // External hosts may reach host ports at these addresses of the host.
 
 	Senders *Senders
 }

@@ -27,7 +27,9 @@ func (s section) equal(o section) bool { return s.link == o.link && s.accepted.e
 
 // restrict limits a rule to some ports of the section.
 func (s section) restrict(r forwardRule, p ports) forwardRule {
-	r.in, r.state, r.at, r.protocol, r.ports = s.link, translated, s.at, s.protocol, p
+	r.in, r.at = s.link, s.at
+	r.protocol, r.ports = s.protocol, p
+	r.state = translated
 	return r
 }
 

@@ -186,7 +186,9 @@ func (p *probe) addressType(e end) uint32 {
 
 // links returns the interfaces that the current hook sees.
 func (p *probe) links() (in, out link) {
-	in, out, p.askedLink = p.in, p.out, true
+	p.askedLink = true
+
+	in, out = p.in, p.out
 	if p.Path == Output {
 		in = link{name: make([]byte, unix.IFNAMSIZ), index: native(0)}
 	}

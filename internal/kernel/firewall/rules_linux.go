@@ -10,7 +10,7 @@ import (
 
 // A familyRules makes the rules for the Pod CIDRs of one family.
 type familyRules struct {
-	Admission // with only that family's PodCIDRs and Addresses
+	Admission // It has only the PodCIDRs and Addresses of that family.
 	inputPolicy
 	mapped []nat.HostPort // A closed host has these mappings for the pods.
 }

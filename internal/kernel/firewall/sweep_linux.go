@@ -119,7 +119,9 @@ func (t *sweep) mayMark(id chainID, p *probe, seen map[chainID]bool) bool {
 }
 
 func (t *sweep) readAll() {
-	t.chains, t.order, t.accepts = map[chainID][]piece{}, nil, 0
+	t.chains, t.order = map[chainID][]piece{}, nil
+	t.accepts = 0
+
 	for i, b := range t.bases {
 		t.read(chainID{i, b.start})
 	}
@@ -170,7 +172,10 @@ func (t *sweep) piecesOf(r rule, hook int) (all []piece, final bool) {
 	var limits *bounds
 	final = true
 	evaluate := func(p *probe) []piece {
-		p.hook, p.ordinary, p.askedLink = hook, nil, false
+		p.hook, p.askedLink = hook, false
+
+		// Most rules cannot match any client of this protocol and family, and then need no bounds.
+		p.ordinary = nil
 		rough := t.try(r, p, netip.Addr{}, 0, netip.Addr{})
 		final = final && rough.final()
 		if rough.hasNoEffect() {

@@ -18,7 +18,7 @@ type Batch struct {
 	requests []byte
 	sets     uint32 // the number of sets declared so far
 
-	generation uint32 // that the ruleset must still have at the commit; 0: any
+	generation uint32 // Unless it is 0, the commit fails if the ruleset has another generation.
 }
 
 // Batch begins a transaction.

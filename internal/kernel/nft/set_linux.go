@@ -237,7 +237,7 @@ func (t SetType) encodeUserData() []byte {
 
 // targetUserData describes [Target6] as a payload expression without a protocol.
 func targetUserData() []byte {
-	const transportHeader = 3 // of nft(8)
+	const transportHeader = 3 // This is the number that nft(8) uses for that header.
 	raw := Target6.origin()
 	return slices.Concat(userNumber(0, 0), userNumber(1, 0),
 		userNumber(2, transportHeader), userNumber(3, 8*raw.offset), userNumber(4, 8*raw.size))

@@ -88,9 +88,11 @@ func exitLinks(r *hostnet.Routes, n *Nodes) []string {
 	return slices.Concat(all, r.LinksTo(n.TunnelSamples), r.LinksTo(n.DirectSamples))
 }
 
-// sortLinks returns the patterns for the links of pods, the links of strangers, and the host's addresses. Unlike the
-// filter's set of uplinks, it leaves a virtual link without an address to the pods, because an unknown plugin may have
-// created it. A bridge that pods share with the node's address is in both lists.
+// sortLinks returns the patterns for the links of pods, the links on which external hosts arrive, and the host's
+// addresses. A bridge that pods share with the node's address is in both lists of links.
+//
+// Unlike the filter's set of uplinks, it counts a virtual link without an address as a pod's, because an unknown plugin
+// may have created it.
 func (f *Forwarding) sortLinks(all []hostnet.Link, a firewall.Admission, inside, exits []string) (
 	podLinks, uplinks []string, addresses []netip.Addr,
 ) {

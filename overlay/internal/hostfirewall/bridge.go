@@ -83,7 +83,7 @@ func withAnyPort(packets []firewall.Packet) []firewall.Packet {
 func (s *Inspector) prefersBridge(bridge string, routed []firewall.Packet) (bool, error) {
 	var packets []firewall.Packet
 	for _, p := range routed {
-		// Whether our rules admit a stranger to a host port depends on the host's rules for incoming connections.
+		// Whether our rules admit an external host to a host port depends on the host's input chains.
 		p.Admitted = s.network.AcceptsForward && (!p.DNAT || p.Reply || s.acceptsConnections(p))
 
 		bridged := p

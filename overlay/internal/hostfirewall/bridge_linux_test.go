@@ -31,7 +31,7 @@ func TestNeedsBridge(t *testing.T) {
 		"-A FORWARD -i eth0 -j ACCEPT; -A FORWARD -o eth0 -j ACCEPT; -A FORWARD -i tunnel -j ACCEPT; " +
 			"-A FORWARD -o tunnel -j ACCEPT; -A FORWARD -j REJECT": true,
 
-		// Our own rules replace this policy, but not for strangers on a closed host.
+		// Our own rules replace this policy, but not for external hosts on a closed host.
 		"-P FORWARD DROP; -A FORWARD -i cni0 -j ACCEPT; -A FORWARD -o cni0 -j ACCEPT": false,
 		"-P FORWARD DROP; -P INPUT DROP; -A FORWARD -o cni0 -j ACCEPT":                true,
 	} {

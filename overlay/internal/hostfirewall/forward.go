@@ -103,7 +103,9 @@ func (f forward) Observe(ctx context.Context) (map[string]forwardState, error) {
 	f.knowsLinks = false
 	have := f.desired()
 	right, err := f.admits(ctx, have)
-	have.differs, have.untouched, have.revision = !right, f.cache.Untouched, f.cache.Revision
+	have.differs = !right
+	have.untouched, have.revision = f.cache.Untouched, f.cache.Revision
+
 	f.inSync = f.inSync || right // a plan observes too, but repairs nothing
 	return map[string]forwardState{forwardKey: have}, err
 }

@@ -14,14 +14,14 @@ import (
 type paths struct {
 	*Nodes
 	routes                *hostnet.Routes
-	pods, tunnel          string // interfaces
+	pods, tunnel          string // These interfaces lead to this node's pods and to those of other nodes.
 	masquerade, hostPorts bool
-	tunnelAddresses       bool // nodes send into the tunnel from an address of their Pod CIDR
-	translated            bool // even from sockets that are bound to another one
+	tunnelAddresses       bool // Nodes send into the tunnel from an address of their Pod CIDR.
+	translated            bool // They even do so from sockets that are bound to another address.
 
 	packets []firewall.Packet
-	names   []string // of the path of each packet
-	direct  []int    // the indexes of the packets that take direct routes
+	names   []string // For each packet, it has the name of its path.
+	direct  []int    // The packets with these indexes take direct routes.
 }
 
 // add adds the first packet of a connection and its reply. If its port is unknown, a firewall that passes some ports
