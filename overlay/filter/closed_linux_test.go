@@ -23,16 +23,20 @@ import (
 )
 
 // mapPort adds host ports for TCP and UDP as the plugin does. The pod's port is 8000 higher.
-func (n *node) mapPort(ports ...uint16) {
+func (n *node) mapPort(ports ...uint16) { n.mapPortAt([2]string{"0.0.0.0/0", "::/0"}, ports...) }
+
+// mapPortAt is mapPort for some of the node's addresses in each family.
+func (n *node) mapPortAt(nodeIPs [2]string, ports ...uint16) {
 	cnitest.Need(n.t, "nft_fib")
 	var targets []nat.Target
 	for family := range 2 {
 		target := nat.Target{Addr: netip.MustParseAddr(n.addr(family))}
 		all := []nat.Range{nat.RangeOf(netip.PrefixFrom(target.Addr, 0))}
+		at := []nat.Range{nat.RangeOf(netip.MustParsePrefix(nodeIPs[family]))}
 		for _, port := range ports {
 			for _, protocol := range []byte{unix.IPPROTO_TCP, unix.IPPROTO_UDP} {
 				target.Ports = append(target.Ports,
-					nat.PortMapping{Protocol: protocol, Port: port, To: port + 8000, From: all, At: all})
+					nat.PortMapping{Protocol: protocol, Port: port, To: port + 8000, From: all, At: at})
 			}
 		}
 		targets = append(targets, target)
@@ -156,6 +160,18 @@ func TestAClosedHostPortIsNamedInTheWordsOfTheHostsTool(t *testing.T) {
 			s.awaitHostPorts(outside4, []int{443}, 8443)
 		})
 	}
+}
+
+func TestAHostPortOnTheLoopbackIsNotCalledClosed(t *testing.T) {
+	t.Parallel()
+	s := newGuardedSite(t, filter.Config{})
+	s.a.close4("")
+
+	s.a.mapPortAt([2]string{"192.0.2.1/32", "2001:db8::1/128"}, 443)
+	s.a.awaitFinding(codes.HostPortClosed, reconcile.Note, "443/udp")
+
+	s.a.mapPortAt([2]string{"127.0.0.1/32", "::1/128"}, 443)
+	s.a.awaitFinding(codes.HostPortClosed, reconcile.Note)
 }
 
 func TestAnUnknownDropClosesOnlyThePortsThatItCanMatch(t *testing.T) {
@@ -306,6 +322,24 @@ func TestTheWidestBansFit(t *testing.T) {
 			require.Empty(t, s.a.forwardFaults())
 		})
 	}
+}
+
+// The table is larger than the 8 MB that Obstacles reads. If it counted as absent, the host would seem open.
+func TestALongLegacyTableKeepsTheHostClosed(t *testing.T) {
+	testenv.Long(t)
+	testenv.LegacyIPTables(t)
+	t.Parallel()
+	s := newGuardedSite(t, filter.Config{})
+	s.a.stop()
+	s.a.mapPort(443, 444)
+
+	ban := "-A INPUT -s %s -m comment --comment banned -j DROP" // The comment makes it take 440 bytes.
+	rules := each(ban, slices.Repeat(banned(0, 100), 200)) + "-A INPUT -p udp --dport 443 -j ACCEPT"
+	s.a.ns.Exec("*filter\n:INPUT DROP\n"+rules+"\nCOMMIT\n", "iptables-legacy-restore")
+	s.a.ns.Run("iptables -P FORWARD DROP")
+	s.restart()
+
+	s.awaitHostPorts(outside4, []int{443, 444}, 8443)
 }
 
 // The gaps between its entries look like bans, and there are more than fit.
