@@ -51,7 +51,6 @@ func TestPodsThatClusterPoliciesMaySelectNeedTheAgent(t *testing.T) {
 	r.enforce()
 	system.reach(t, db.ips[0])
 	awaitFileText(t, r.gatePath(), `{"version":1,"closed":[]`, 1)
-	r.awaitOutput(t, "nft list tables", "sources", 0)
 }
 
 // The gate of an agent without the flag has ignored the cluster policies.

@@ -99,7 +99,8 @@ func TestPoliciesFailClosedWithoutTheAPIServer(t *testing.T) {
 	r.startForbidden()
 	r.awaitRestricted(old, web, db)
 	old.requireCutOff(t, db.ips[0], "after the loss of the rules")
-	r.add("free/late").reach(t, web.ips[0])
+	late := r.add("free/late")
+	late.reach(t, web.ips[0])
 	r.requireWaits("shop/other", rbacFix)
 
 	r.api.permit()
@@ -108,7 +109,8 @@ func TestPoliciesFailClosedWithoutTheAPIServer(t *testing.T) {
 	r.stop(t)
 	r.api.Delete("networkpolicies", "shop/db")
 	r.enforce()
-	r.awaitOutput(t, "nft list tables", "sources", 0)
+	old.reach(t, db.ips[0])
+	r.awaitRestricted(old, web, db, late)
 
 	r.stop(t)
 	r.run()

@@ -264,7 +264,7 @@ func (p *policies) podAdded(ctx context.Context, pod server.Attachment) error {
 	if err := p.enforcer.Wait(limited, attachmentOf(pod)); err != nil {
 		return cni.Errorf(cni.CodeTryAgain, "%v; see the agent's warnings", err)
 	}
-	return p.gate.readmit(pod.Link) // the first policy list may have arrived while we waited
+	return nil
 }
 
 // awaitSource shortens the back-off of a failed source, and returns its error unless it recovers in time.

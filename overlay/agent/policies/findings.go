@@ -17,11 +17,14 @@ import (
 	"github.com/cnikit/cnikit/reconcile"
 )
 
-// withCode turns each of the joined errors into a finding. It returns nil for nil.
-func withCode(code string, err error) error {
+// withCode turns each of the joined errors into a warning. It returns nil for nil.
+func withCode(code string, err error) error { return withLevel(reconcile.Warning, code, err) }
+
+// withLevel turns each of the joined errors into a finding. It returns nil for nil.
+func withLevel(level reconcile.Level, code string, err error) error {
 	var found []error
 	for _, cause := range text.Causes(err) {
-		found = append(found, reconcile.Finding{Code: code, Message: cause})
+		found = append(found, reconcile.Finding{Level: level, Code: code, Message: cause})
 	}
 	return errors.Join(found...)
 }

@@ -199,7 +199,7 @@ func (g *gate) sync(ctx context.Context, full bool) (healthy bool) {
 
 	stateErr := errors.Join(fileErr, podsErr, shutErr, saveErr)
 	g.node.Warn("gate", withCode(codes.PolicyGateError, stateErr))
-	g.node.Warn("guard", withCode(codes.AntiSpoofingFailed, guardErr))
+	g.node.Warn("guard", g.tableFindings(guardErr))
 
 	idle := g.idle()
 	if g.wasIdle.Swap(idle) != idle { // the conflist and the findings depend on it
@@ -237,18 +237,6 @@ func (g *gate) admit(record server.Attachment) error {
 	return g.restrictLink(record.Link)
 }
 
-// readmit repeats the part of admit that depends on the policies.
-func (g *gate) readmit(link string) error {
-	g.mu.Lock()
-	defer g.mu.Unlock()
-
-	defer wait.Notify(g.podsChanged)
-	if pod := g.pods.byLink[link]; pod != nil && g.restrictErr == nil && sameLink(g.restricted[link], pod.link(link)) {
-		return nil
-	}
-	return g.restrictLink(link)
-}
-
 func sameLink(a, b guard.Link) bool {
 	return a.Name == b.Name && a.Bridged == b.Bridged && slices.Equal(a.Addresses, b.Addresses)
 }
@@ -256,7 +244,7 @@ func sameLink(a, b guard.Link) bool {
 // restrictLink writes the anti-spoofing rules for one pod link, if it needs any.
 func (g *gate) restrictLink(name string) error {
 	pod := g.pods.byLink[name]
-	if pod == nil || !g.hasPolicies() || g.mayRoute(pod) {
+	if pod == nil || g.mayRoute(pod) {
 		return nil
 	}
 
@@ -370,11 +358,8 @@ func (g *gate) failClosed(ctx context.Context) error {
 	return err
 }
 
-// restrict writes the anti-spoofing tables. It leaves them alone while it is unknown whether the cluster has policies.
+// restrict writes the anti-spoofing tables. Unless full is true, it skips them if no pod has changed.
 func (g *gate) restrict(ctx context.Context, full bool) error {
-	if !g.known() {
-		return nil
-	}
 	if !full && maps.EqualFunc(g.restricted, g.linksToRestrict(), sameLink) {
 		return g.restrictErr
 	}
@@ -383,29 +368,21 @@ func (g *gate) restrict(ctx context.Context, full bool) error {
 	return g.restrictErr
 }
 
-// writeTables updates the anti-spoofing tables for the local pods, or removes them if the cluster has no policy.
+// writeTables updates the anti-spoofing tables for the local pods.
 func (g *gate) writeTables(ctx context.Context) error {
-	if !g.hasPolicies() {
-		g.restricted = nil
-		return g.guard.Remove()
-	}
-
 	err := g.guard.Keep(func() []guard.Link {
 		_ = g.pods.refresh(ctx) // a plugin may have restricted its link since attach, which reports the error
 		g.restricted = g.linksToRestrict()
 		return slices.Collect(maps.Values(g.restricted))
 	})
 	if err != nil {
-		return fmt.Errorf("pods may bypass NetworkPolicies by spoofing IPs: %w", err)
+		return fmt.Errorf("pods may send from any address, and so bypass NetworkPolicies: %w", err)
 	}
 	return nil
 }
 
-// linksToRestrict returns the links by name, or nil if the cluster has no policies.
+// linksToRestrict returns the links by name.
 func (g *gate) linksToRestrict() map[string]guard.Link {
-	if !g.hasPolicies() {
-		return nil
-	}
 	links := make(map[string]guard.Link, len(g.pods.byLink))
 	for name, pod := range g.pods.byLink {
 		if !g.mayRoute(pod) {

@@ -3,6 +3,7 @@ package policies
 import (
 	"cmp"
 	"context"
+	"errors"
 	"slices"
 	"time"
 
@@ -13,6 +14,16 @@ import (
 
 // spoofingInterval is how often we poll for links that sent spoofed packets. The kernel sends no event for them.
 const spoofingInterval = 5 * time.Second
+
+// tableFindings converts an error of the anti-spoofing tables. A kernel that lacks their modules is only an advisory
+// while no policy relies on the pods' addresses.
+func (g *gate) tableFindings(err error) error {
+	level := reconcile.Warning
+	if errors.Is(err, errors.ErrUnsupported) && !g.hasPolicies() {
+		level = reconcile.Advisory
+	}
+	return withLevel(level, codes.AntiSpoofingFailed, err)
+}
 
 // spoofingFindings returns the last result of watchSpoofing.
 func (g *gate) spoofingFindings() reconcile.Findings {
@@ -32,10 +43,6 @@ func (g *gate) watchSpoofing(ctx context.Context) error {
 
 // findSpoofing returns a finding for each restricted pod that the anti-spoofing tables have caught recently.
 func (g *gate) findSpoofing() (found reconcile.Findings) {
-	if !g.hasPolicies() {
-		return nil
-	}
-
 	links, _ := g.guard.Spoofing() // sync reports tables that cannot be read
 	outcome := "are dropped"
 	if g.guard.Audit {

@@ -1,6 +1,7 @@
 package policies
 
 import (
+	"errors"
 	"fmt"
 	"maps"
 	"os"
@@ -12,7 +13,9 @@ import (
 
 	"github.com/cnikit/cnikit/cni/netif"
 	"github.com/cnikit/cnikit/cni/remote"
+	"github.com/cnikit/cnikit/internal/codes"
 	"github.com/cnikit/cnikit/overlay/policy"
+	"github.com/cnikit/cnikit/reconcile"
 )
 
 func writeRecord(t *testing.T, dir, link, addresses string) {
@@ -65,6 +68,24 @@ func TestTornRecordsHideNoOthers(t *testing.T) {
 
 	r.update(func(string) bool { return false })
 	require.Equal(t, []string{"veth0"}, slices.Collect(maps.Keys(r.byLink)))
+}
+
+func TestAKernelWithoutAntiSpoofingIsAnAdvisoryUntilThereIsAPolicy(t *testing.T) {
+	g := &gate{}
+	levelOf := func(err error) reconcile.Level {
+		var f reconcile.Finding
+		require.ErrorAs(t, g.tableFindings(fmt.Errorf("write the table: %w", err)), &f)
+		require.Equal(t, codes.AntiSpoofingFailed, f.Code)
+		return f.Level
+	}
+
+	g.setGatedNamespaces(remote.Gate{})
+	require.NoError(t, g.tableFindings(nil))
+	require.Equal(t, reconcile.Advisory, levelOf(errors.ErrUnsupported))
+	require.Equal(t, reconcile.Warning, levelOf(os.ErrPermission))
+
+	g.setGatedNamespaces(remote.Gate{Closed: []string{"shop"}})
+	require.Equal(t, reconcile.Warning, levelOf(errors.ErrUnsupported))
 }
 
 func TestNamespacesThatClusterPoliciesClose(t *testing.T) {

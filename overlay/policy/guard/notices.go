@@ -133,8 +133,7 @@ func admit(_ context.Context, p remote.Passage) error {
 		return cni.Errorf(cni.CodeTryAgain, "%w", err)
 	}
 
-	// Links are restricted only once the cluster has a policy.
-	if len(p.Gate.Closed) == 0 || slices.Contains(p.Gate.Trusted, p.Namespace) || p.Link == "" {
+	if slices.Contains(p.Gate.Trusted, p.Namespace) || p.Link == "" {
 		return nil
 	}
 
