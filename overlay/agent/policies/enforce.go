@@ -4,11 +4,15 @@ import (
 	"cmp"
 	"context"
 	"errors"
+	"fmt"
 	"net/netip"
+	"net/url"
 	"slices"
 	"sync"
 	"sync/atomic"
 	"time"
+
+	networkingv1 "k8s.io/api/networking/v1"
 
 	"github.com/cnikit/cnikit/cni"
 	"github.com/cnikit/cnikit/cni/remote"
@@ -177,6 +181,7 @@ func (p *policies) run(ctx context.Context) error {
 	source := policykube.Options{
 		OnError: func(err error) {
 			p.gate.setUnreadTiers(errors.Is(err, policykube.ErrClusterPoliciesUnread))
+			p.gate.setSourceError(err)
 			p.errorRecorder(&p.sourceErr)(err)
 		},
 		Waiting:   func() bool { return p.waiting.Load() > 0 },
@@ -252,17 +257,44 @@ func (p *policies) podAdded(ctx context.Context, pod server.Attachment) error {
 		return cni.Errorf(cni.CodeTryAgain, "%v", err)
 	}
 
-	if p.gated() && p.gate.isOpen(pod.PodNamespace) {
+	if open, _ := p.gate.stateOf(pod.PodNamespace); open && p.gated() {
 		return p.release(ctx, attachmentOf(pod))
 	}
 
 	limited, cancel := context.WithTimeout(ctx, policyTimeout)
 	defer cancel()
-	if err := p.awaitSource(limited); err != nil {
+	if err := p.awaitPolicies(limited, pod.PodNamespace); err != nil {
 		return cni.Errorf(cni.CodeTryAgain, "cannot confirm that the pod's NetworkPolicies are up to date: %v", err)
 	}
 	if err := p.enforcer.Wait(limited, attachmentOf(pod)); err != nil {
 		return cni.Errorf(cni.CodeTryAgain, "%v; see the agent's warnings", err)
+	}
+	return nil
+}
+
+// awaitPolicies returns nil once the source works and has delivered the policies of a namespace.
+//
+// A watch that is cut off looks healthy for a while, so an unknown namespace may be new and have policies. It may also
+// not exist, as for a static pod. Only the API server can tell, so we ask it.
+func (p *policies) awaitPolicies(ctx context.Context, namespace string) error {
+	isUnknown := func() bool {
+		_, unknown := p.gate.stateOf(namespace)
+		return unknown
+	}
+	if err := p.awaitSource(ctx); err != nil || !isUnknown() {
+		return err
+	}
+
+	var list networkingv1.NetworkPolicyList
+	path := []string{"apis/networking.k8s.io/v1/namespaces", namespace, "networkpolicies"}
+	if err := (&lookup{policies: p}).get(ctx, path, url.Values{"limit": {"1"}}, &list); err != nil {
+		return fmt.Errorf("ask the API server about the unknown namespace %s: %w", namespace, err)
+	}
+
+	for len(list.Items) > 0 && isUnknown() {
+		if !wait.Sleep(ctx, pollInterval) {
+			return fmt.Errorf("the agent has not received the policies of the namespace %s yet", namespace)
+		}
 	}
 	return nil
 }

@@ -60,10 +60,15 @@ type gate struct {
 
 	mu       sync.Mutex
 	loaded   bool
-	policies map[string]map[string]bool      // names by namespace; nil until they are listed
+	policies namesByNamespace                // nil until they are listed
 	subjects map[string]policy.ClusterPolicy // by name, see dropMutableLabels; nil until they are listed
 	pods     localPods
 	attached map[string]policy.Attachment // by ID
+
+	namespaces     nameSet // nil until they are listed
+	open           nameSet // those known to have no policy; while it is nil, all that are not gated count as open
+	missesPolicies bool    // a watch of policies has failed
+	scheduled      *scheduledPods
 
 	restricted  map[string]guard.Link // last written to the anti-spoofing tables
 	restrictErr error                 // of that write
@@ -75,6 +80,7 @@ type gate struct {
 
 func newGate(n *agent.Node, enforcer *policy.Enforcer, publisher *policykube.Publisher, o Options) *gate {
 	c := n.Config()
+	podsChanged := make(chan struct{}, 1)
 	return &gate{
 		node: n, config: c, socket: conflist.Socket(c.DataDir, c.Network),
 		enforcer: enforcer, publisher: publisher,
@@ -82,13 +88,16 @@ func newGate(n *agent.Node, enforcer *policy.Enforcer, publisher *policykube.Pub
 		attached: map[string]policy.Attachment{},
 		tiered:   enforcer.Sink().ClusterPolicies != nil,
 		pods:     localPods{config: c, records: records{dir: conflist.RecordsDir(c.DataDir, c.Network)}},
-		stale:    make(chan struct{}, 1), podsChanged: make(chan struct{}, 1), reported: make(chan struct{}, 1),
+		scheduled: &scheduledPods{
+			node: c.Node, next: enforcer.Sink().Pods, changed: podsChanged, names: namesByNamespace{},
+		},
+		stale: make(chan struct{}, 1), podsChanged: podsChanged, reported: make(chan struct{}, 1),
 	}
 }
 
 func (g *gate) trigger() { wait.Notify(g.stale) }
 
-// gatedNamespaces returns the namespaces whose pods must wait for the agent. Closed is nil while they are unknown.
+// gatedNamespaces returns the namespaces that the received policies may select. Closed is nil while they are unknown.
 func (g *gate) gatedNamespaces() remote.Gate { return *cmp.Or(g.closed.Load(), new(remote.Gate)) }
 
 // setGatedNamespaces stores the gated namespaces and reports whether they changed.
@@ -101,11 +110,6 @@ func (g *gate) setGatedNamespaces(now remote.Gate) bool {
 
 func (g *gate) known() bool       { return g.gatedNamespaces().Closed != nil }
 func (g *gate) hasPolicies() bool { return len(g.gatedNamespaces().Closed) > 0 }
-
-// isOpen reports whether we know that no policy selects pods in the namespace.
-func (g *gate) isOpen(namespace string) bool {
-	return g.known() && !g.lacksTiers() && !g.gatedNamespaces().Closes(namespace)
-}
 
 // idle reports whether the cluster is known to have no policies.
 func (g *gate) idle() bool { return g.known() && !g.lacksTiers() && !g.hasPolicies() }
@@ -126,6 +130,7 @@ func (g *gate) load() {
 	g.awaitsTiers.Store(g.tiered && err != nil)
 	if last, err := remote.ReadGate(g.socket); err == nil {
 		g.setGatedNamespaces(last)
+		g.open = listedAsOpen(last)
 	}
 	g.pods.load()
 }

@@ -9,6 +9,7 @@ import (
 	"slices"
 
 	"github.com/cnikit/cnikit/cni/remote"
+	"github.com/cnikit/cnikit/internal/wait"
 	"github.com/cnikit/cnikit/overlay/agent"
 	"github.com/cnikit/cnikit/overlay/agent/internal/conflist"
 	"github.com/cnikit/cnikit/overlay/policy"
@@ -17,15 +18,22 @@ import (
 // nameLabel is the only label of a namespace that cannot change.
 const nameLabel = "kubernetes.io/metadata.name"
 
-// sink returns the enforcer's sink, wrapped so that the gate sees each policy change first.
+// sink returns the enforcer's sink, wrapped so that the gate sees each change first.
 func (g *gate) sink() policy.Sink {
 	sink := g.enforcer.Sink()
 	sink.Policies = gated[policy.Policy]{
 		gate: g, next: sink.Policies,
-		reset:  func() { g.policies = map[string]map[string]bool{} },
-		add:    g.addPolicy,
-		remove: g.removePolicy,
+		reset:  func() { g.policies = namesByNamespace{} },
+		add:    func(p policy.Policy) { g.policies.add(p.Namespace, p.Name) },
+		remove: func(p policy.Policy) { g.policies.remove(p.Namespace, p.Name) },
 	}
+	sink.Namespaces = gated[policy.Namespace]{
+		gate: g, next: sink.Namespaces,
+		reset:  func() { g.namespaces = nameSet{} },
+		add:    func(n policy.Namespace) { g.namespaces[n.Name] = true },
+		remove: func(n policy.Namespace) { delete(g.namespaces, n.Name) },
+	}
+	sink.Pods = g.scheduled
 
 	if g.tiered {
 		sink.ClusterPolicies = gated[policy.ClusterPolicy]{
@@ -38,7 +46,7 @@ func (g *gate) sink() policy.Sink {
 	return sink
 }
 
-// gated wraps a policy sink, so that a namespace is gated before the enforcer receives its first policy.
+// gated wraps a sink, so that a namespace is gated before the enforcer receives its first policy.
 type gated[T any] struct {
 	gate        *gate
 	next        policy.Objects[T]
@@ -53,33 +61,19 @@ func (g gated[T]) Replace(all []T) {
 func (g gated[T]) Set(some ...T)    { g.change(func() {}, g.add, some, g.next.Set) }
 func (g gated[T]) Delete(some ...T) { g.change(func() {}, g.remove, some, g.next.Delete) }
 
-// change updates the gate and then forwards the policies. It holds the lock until the enforcer has them, so that a pod
+// change updates the gate and then forwards the objects. It holds the lock until the enforcer has them, so that a pod
 // that finds its namespace gated waits for these very policies.
-func (g gated[T]) change(first func(), note func(T), policies []T, forward func(...T)) {
+func (g gated[T]) change(first func(), note func(T), objects []T, forward func(...T)) {
 	g.gate.mu.Lock()
 	defer g.gate.mu.Unlock()
 
 	first()
-	for _, p := range policies {
-		note(p)
+	for _, o := range objects {
+		note(o)
 	}
 
 	g.gate.updateGate()
-	forward(policies...)
-}
-
-func (g *gate) addPolicy(p policy.Policy) {
-	if g.policies[p.Namespace] == nil {
-		g.policies[p.Namespace] = map[string]bool{}
-	}
-	g.policies[p.Namespace][p.Name] = true
-}
-
-func (g *gate) removePolicy(p policy.Policy) {
-	delete(g.policies[p.Namespace], p.Name)
-	if len(g.policies[p.Namespace]) == 0 {
-		delete(g.policies, p.Namespace)
-	}
+	forward(objects...)
 }
 
 // dropMutableLabels reduces the subject's namespace selector to its requirements on nameLabel, because a namespace can
@@ -91,10 +85,12 @@ func dropMutableLabels(p policy.ClusterPolicy) policy.ClusterPolicy {
 	return p
 }
 
-// updateGate recomputes the gated namespaces after a policy change. It opens none until both NetworkPolicies and, if
-// enabled, cluster policies are listed.
+// hasPolicyLists reports whether both NetworkPolicies and, if enabled, cluster policies are listed.
+func (g *gate) hasPolicyLists() bool { return g.policies != nil && (g.subjects != nil || !g.tiered) }
+
+// updateGate recomputes the gated and the open namespaces. It opens none until the policies are listed.
 func (g *gate) updateGate() {
-	complete := g.policies != nil && (g.subjects != nil || !g.tiered)
+	complete := g.hasPolicyLists()
 	var last remote.Gate
 	if !complete {
 		last = g.gatedNamespaces()
@@ -105,14 +101,19 @@ func (g *gate) updateGate() {
 
 	changed := g.setGatedNamespaces(namespacesToGate(last, g.policies, g.subjects))
 	tiersArrived := complete && g.awaitsTiers.Swap(false)
-	if tiersArrived || changed {
+	openChanged := g.updateOpenNamespaces() && g.hasPolicies()
+
+	switch {
+	case tiersArrived || changed:
 		_ = g.writeFile() // sync repeats it, and reports the error
 		g.trigger()
+	case openChanged: // a burst of new namespaces shares one write, and their pods get the agent's answer meanwhile
+		wait.Notify(g.podsChanged)
 	}
 }
 
 // namespacesToGate returns the namespaces that last closes, that have policies, or that cluster policies may select.
-func namespacesToGate(last remote.Gate, policies map[string]map[string]bool, subjects map[string]policy.ClusterPolicy,
+func namespacesToGate(last remote.Gate, policies namesByNamespace, subjects map[string]policy.ClusterPolicy,
 ) (gate remote.Gate) {
 	closes := func(name string) bool {
 		if policies[name] != nil || last.Closes(name) {
@@ -159,10 +160,10 @@ func (g *gate) writeFile() error {
 	case !g.known():
 		return nil
 	case !g.tiered || g.awaitsTiers.Load():
-		return errors.Join(removeFile(tieredPath(g.config)), g.gatedNamespaces().Write(g.socket))
+		return errors.Join(removeFile(tieredPath(g.config)), g.fileContent().Write(g.socket))
 	}
 
-	if err := g.gatedNamespaces().Write(g.socket); err != nil {
+	if err := g.fileContent().Write(g.socket); err != nil {
 		return err
 	}
 

@@ -123,7 +123,7 @@ func TestNamespacesThatClusterPoliciesClose(t *testing.T) {
 			subjects[string(rune('a'+i))] = dropMutableLabels(
 				policy.ClusterPolicy{Namespaces: s, Egress: []policy.ClusterRule{{}}})
 		}
-		got := namespacesToGate(c.last, map[string]map[string]bool{"shop": {"p": true}}, subjects)
+		got := namespacesToGate(c.last, namesByNamespace{"shop": {"p": true}}, subjects)
 		require.Equal(t, c.want.Closed, got.Closed, what)
 		require.ElementsMatch(t, c.want.Open, got.Open, what)
 	}
