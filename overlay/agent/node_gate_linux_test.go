@@ -12,6 +12,7 @@ import (
 	"github.com/cnikit/cnikit/cni/cnitest"
 	"github.com/cnikit/cnikit/cni/netif"
 	"github.com/cnikit/cnikit/cni/remote"
+	"github.com/cnikit/cnikit/internal/test/fakeapi"
 )
 
 func TestOnlyPodsWithPoliciesNeedTheAgent(t *testing.T) {
@@ -72,6 +73,49 @@ func TestOnlyPodsWithPoliciesNeedTheAgent(t *testing.T) {
 	}
 }
 
+// install creates a namespace with a policy that denies all ingress, and a Pod of the same name.
+func (r *gateRig) install(namespace string) {
+	r.api.putNamespaces(namespace)
+	r.api.putJSON("NetworkPolicy", fmt.Sprintf(`{"metadata":{"namespace":%q,"name":"all"},"spec":{}}`, namespace))
+	r.api.putJSON("Pod", fmt.Sprintf(`{"metadata":{"namespace":%q,"name":%[1]q},"spec":{"nodeName":"a"}}`, namespace))
+}
+
+func TestPodsOfANewNamespaceNeverStartUnprotected(t *testing.T) {
+	long(t)
+	r := newGateRig(t)
+	r.runWithPolicies()
+	awaitFileText(t, r.gatePath(), `"closed":["*"],"open":["free","vpn"]`, 1)
+	client := r.add("free/client")
+	client.reach(t, r.add("missing/static").ips[0])
+
+	r.kill(t)
+	r.install("bank")
+	r.requireWaits("bank/bank", "protects the namespace bank")
+	client.reach(t, r.add("vpn/known").ips[0])
+
+	r.runWithPolicies()
+	client.requireCutOff(t, r.add("bank/bank").ips[0], "after the agent was down")
+
+	// The agent cannot tell these watches from quiet ones.
+	r.api.hang()
+	r.install("mail")
+	r.requireWaits("mail/mail", "the unknown namespace mail")
+	r.api.resume()
+	client.requireCutOff(t, r.add("mail/mail").ips[0], "after the agent was cut off")
+
+	r.api.forbid(func(r fakeapi.Request) bool { return r.Resource == "networkpolicies" })
+	r.api.EndWatches(nil)
+	r.awaitFinding(t, policiesForbidden())
+	r.install("wiki")
+	r.api.putNamespaces("blog")
+	r.api.Delete("namespaces", "vpn")
+	awaitFileText(t, r.gatePath(), `"open":["free"]`, 1)
+
+	r.api.permit()
+	client.requireCutOff(t, r.add("wiki/wiki").ips[0], "after its Namespace came before its policy")
+	awaitFileText(t, r.gatePath(), `"open":["blog","free"]`, 1)
+}
+
 func TestPoliciesFailClosedWithoutTheAPIServer(t *testing.T) {
 	long(t)
 	r := newGateRig(t)
@@ -92,7 +136,7 @@ func TestPoliciesFailClosedWithoutTheAPIServer(t *testing.T) {
 
 	gate := remote.GatePath(r.path("leases", ".cnikit-agent", "cnikit", "agent.sock"))
 	require.NoError(t, os.WriteFile(gate, nil, 0o600))
-	awaitFileText(t, gate, "shop", 1)
+	awaitFileText(t, gate, `"open":["free","vpn"]`, 1)
 
 	r.kill(t)
 	r.do(t, "nft flush ruleset")

@@ -34,6 +34,7 @@ func newAPIServer(t testing.TB, h *host, nodes ...overlay.Node) *apiServer {
 // The server never has the IPs of the pods.
 func newShopAPI(t testing.TB, h *host) *apiServer {
 	s := newAPIServer(t, h, nodeA())
+	s.putNamespaces("shop", "free", "vpn")
 	s.putJSON("NetworkPolicy", `{"metadata":{"namespace":"shop","name":"db"},"spec":{
 		"podSelector":{"matchLabels":{"app":"db"}},"ingress":[{"from":[{"podSelector":{"matchLabels":{"app":"web"}}}]}]}}`)
 	s.putJSON("Pod", localPod("db"), localPod("web"), localPod("other"))
@@ -53,6 +54,12 @@ func (s *apiServer) alsoOn(h *host) *apiServer { return &apiServer{s.Server, s.L
 
 func (s *apiServer) putJSON(kind string, objects ...string) {
 	s.Put(fakeapi.Parse(kind, objects...)...)
+}
+
+func (s *apiServer) putNamespaces(names ...string) {
+	for _, name := range names {
+		s.putJSON("Namespace", fmt.Sprintf(`{"metadata":{"name":%q}}`, name))
+	}
 }
 
 // put creates or replaces a Node. The addresses of a node with private ones are ExternalIPs.

@@ -20,8 +20,8 @@ const noticesType = "cnikit-notices"
 // containers then.
 //
 // It reports each pod to the node agent, as [remote.Client.GatedNotices] does. While the agent is down, pods of
-// namespaces with policies wait; for the others it calls [Guard.Release] and [Guard.Restrict] itself. It refuses a pod
-// without such a pair if its namespace has policies.
+// namespaces that may have policies wait; for the others it calls [Guard.Release] and [Guard.Restrict] itself. It
+// refuses a pod without such a pair if its namespace may have policies.
 //
 // When the agent of package overlay/agent needs notices, it adds an "agent" object with its socket to the plugin's
 // configuration. Without a socket, the plugin only passes the previous result on. The agent recognizes the plugin by
@@ -102,7 +102,7 @@ func hostEnd(r *request) (string, error) {
 	case gateErr != nil && r.Config.Agent.Gate: // without "gate", the agent may not enforce policies at all
 		return "", cni.Errorf(cni.CodeTryAgain, "the pod waits for the node agent: %w", gateErr)
 	case gate.Closes(namespace) && !gate.Audit:
-		return "", cni.Errorf(cni.CodeInvalidConfig, "the policies of the namespace %s cannot protect the pod: %w; "+
+		return "", cni.Errorf(cni.CodeInvalidConfig, "the namespace %s may have policies, which cannot protect the pod: %w; "+
 			"attach it with a plugin that creates a veth or netkit pair, such as bridge or ptp", namespace, err)
 	}
 	return "", nil
