@@ -57,7 +57,7 @@ func TestAnUnwritableGateIsOneFinding(t *testing.T) {
 	require.Never(t, func() bool { return strings.Count(r.log(), codes.PolicyGateError) > 1 }, 10*step, step)
 
 	setReadOnly(false)
-	awaitFileText(t, remote.GatePath(filepath.Join(dir, "agent.sock")), `"free"`, 1)
+	awaitFileText(t, remote.GatePath(filepath.Join(dir, "agent.sock")), `"closed":["*"]}`, 1)
 	r.awaitNoFinding(t, unwritable)
 }
 

@@ -96,11 +96,10 @@ func TestPodsOfANewNamespaceNeverStartUnprotected(t *testing.T) {
 	r.runWithPolicies()
 	client.requireCutOff(t, r.add("bank/bank").ips[0], "after the agent was down")
 
-	// The agent cannot tell these watches from quiet ones.
-	r.api.hang()
+	r.api.Hold(func(fakeapi.Request) bool { return true }) // the agent cannot tell these watches from quiet ones
 	r.install("mail")
 	r.requireWaits("mail/mail", "the unknown namespace mail")
-	r.api.resume()
+	r.api.Hold(nil)
 	client.requireCutOff(t, r.add("mail/mail").ips[0], "after the agent was cut off")
 
 	r.api.forbid(func(r fakeapi.Request) bool { return r.Resource == "networkpolicies" })
@@ -114,6 +113,23 @@ func TestPodsOfANewNamespaceNeverStartUnprotected(t *testing.T) {
 	r.api.permit()
 	client.requireCutOff(t, r.add("wiki/wiki").ips[0], "after its Namespace came before its policy")
 	awaitFileText(t, r.gatePath(), `"open":["blog","free"]`, 1)
+}
+
+// k3s-uninstall.sh kills all pods, and deletes their bridge and /var/lib/cni. The next network has its own bridge.
+func TestUninstallCleansANodeWhoseClusterIsGone(t *testing.T) {
+	long(t)
+	r := newGateRig(t)
+	r.runWithPolicies()
+	db := r.add("shop/db")
+
+	r.kill(t)
+	r.do(t, "ip link del "+netif.HostName(db.name, "eth0")+"; ip link del cni0; ip link add cni0 type bridge")
+	require.NoError(t, os.RemoveAll(r.path("leases")))
+	require.Contains(t, r.do(t, "nft list ruleset"), db.ips[0].String())
+
+	r.uninstall(t, exitOK, "-bridge=")
+	require.NotContains(t, r.do(t, "nft list tables"), "_cnikit")
+	r.do(t, "ip link show cni0")
 }
 
 func TestPoliciesFailClosedWithoutTheAPIServer(t *testing.T) {

@@ -118,7 +118,7 @@ func (o *options) flags() *pflag.FlagSet {
 	f.StringVar(&o.image, "image", "", "test: image whose entrypoint is an agent (default: the agent's own)")
 	f.BoolVar(&o.copyPullSecrets, "copy-pull-secrets", false, "test: copy the agents' pull secrets for the test pods")
 	f.BoolVar(&o.firstPolicy, "first-policy", false, "test: try a NetworkPolicy even if it is the cluster's "+
-		"first;\nthat turns on anti-spoofing, which cuts off router pods such as VPN gateways")
+		"first;\nthat changes how every node starts pods, and older agents then cut off router pods")
 	f.BoolVar(&o.skipServices, "skip-services", false, "test: omit Services and DNS, for a cluster without kube-proxy")
 	f.BoolVar(&o.runCheck, "check", false, "status: also run the agents' check, which pings other nodes")
 	f.StringVar(&o.file, "file", "", "dump: `path` of the new archive (default cnikit-dump-TIME.tar.gz)")
