@@ -85,6 +85,7 @@ type history struct {
 	model     *model
 	pods      []*pod                  // all that were ever created
 	sandboxes []*sandbox              // the same, and the outside host
+	routers   string                  // the namespace whose pods may send from any address
 	vanished  map[netip.Addr]*sandbox // those that ran when their node left, by their first IP
 	arrivals  map[flow]arrival
 	journal   strings.Builder
@@ -141,7 +142,7 @@ func (h *history) play(s step) {
 	case "backend": // before the nodes join
 		h.useBackend(s.How)
 	case "routers": // also before they join
-		h.agentFlags = append(h.agentFlags, "-network-policy-routers="+s.Name)
+		h.setRouters(s.Name)
 	case "join":
 		h.addNode(s)
 	case "leave":
@@ -180,6 +181,8 @@ func (h *history) changeWorkload(s step) {
 	case s.Do == "policy":
 		h.model.apply(s.Policy)
 		h.api.applyPolicy(s.Policy)
+	case s.Do == "install":
+		h.install(s)
 	case s.Do == "team":
 		h.setTeam(s.Name, s.How)
 	case s.Do == "start":
@@ -197,6 +200,28 @@ func (h *history) changeWorkload(s step) {
 	default:
 		h.t.Fatalf("unknown step %q", s.Do)
 	}
+}
+
+// install creates a namespace with a policy, while the step's node cannot learn of them. It needs history.mu.
+func (h *history) install(s step) {
+	h.setTeam(s.Policy.Namespace, s.How)
+	h.api.applyPolicy(s.Policy)
+
+	// A cluster's very first policy can come too late: SECURITY.md, "Where policies are not enforced".
+	if h.model.mayLackPolicies() || h.nodes[s.Node].mayHave(opensNewNamespaces) {
+		h.model.apply(s.Policy)
+		return
+	}
+	h.counts["namespaces installed during an outage"]++
+	h.model.applyToPast(s.Policy)
+}
+
+func (h *history) setRouters(namespace string) {
+	h.agentFlags = append(h.agentFlags, "-network-policy-routers="+namespace)
+
+	h.mu.Lock()
+	defer h.mu.Unlock()
+	h.routers = namespace
 }
 
 // These are the ways in which the nodes are connected.

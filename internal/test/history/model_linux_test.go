@@ -165,6 +165,18 @@ func (m *model) apply(p policy) {
 	*list = append(*list, list.now().with(p))
 }
 
+// applyToPast adds a NetworkPolicy to all earlier states too, because no node may start its pods without it.
+func (m *model) applyToPast(p policy) {
+	for i, all := range m.namespaced {
+		m.namespaced[i] = all.with(p)
+	}
+}
+
+// mayLackPolicies reports whether a node may believe that the cluster has no NetworkPolicy.
+func (m *model) mayLackPolicies() bool {
+	return slices.ContainsFunc(m.namespaced, func(all policies) bool { return len(all) == 0 })
+}
+
 func (m *model) forget() {
 	m.cluster.forget()
 	m.namespaced.forget()

@@ -22,7 +22,7 @@ type podSpec struct {
 	App       string `json:"app"`
 	HostPort  bool   `json:"hostPort,omitempty"`
 	Limited   bool   `json:"limited,omitempty"` // in bandwidth
-	Greedy    bool   `json:"greedy,omitempty"`  // it claims its neighbors' addresses
+	Greedy    bool   `json:"greedy,omitempty"`  // it claims its neighbors' addresses, and spoofs its source
 
 	// Hook is a postStart hook that never ends. The kubelet then reports no IPs, so the agent has to publish them.
 	Hook bool `json:"hook,omitempty"`

@@ -13,6 +13,8 @@ const (
 	callsWorkAFight    releaseBug = "quick changes of pods or of the firewall are reported as a fight"
 	warnsOfReplacedPod releaseBug = "the agent warns if a Pod is replaced while it publishes the pod's IPs"
 	refusesOwnClaims   releaseBug = "a starting pod on the bridge may briefly be unable to advertise its IPv6 addresses"
+	checksNoSources    releaseBug = "a pod can send from any address while the cluster has no policy"
+	opensNewNamespaces releaseBug = "a pod starts unprotected if its namespace was created during an outage"
 )
 
 // buggyReleases names the release that has each bug.
@@ -20,6 +22,8 @@ var buggyReleases = map[releaseBug]string{
 	callsWorkAFight:    "ab251a6772",
 	warnsOfReplacedPod: "ab251a6772",
 	refusesOwnClaims:   "ab251a6772",
+	checksNoSources:    "ab251a6772",
+	opensNewNamespaces: "ab251a6772",
 }
 
 // An excuse that outlived its release would hide the same bug in the next one. CI runs this test for each change.

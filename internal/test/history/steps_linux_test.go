@@ -95,10 +95,13 @@ func generate(seed int) []step {
 		{Do: "heal"},
 	}...)
 
-	// Each node begins with a pod of each namespace, and some of their traffic is denied.
+	// Each node begins with a pod of each namespace. These run without a policy at first, and then some of their traffic
+	// is denied.
 	for i := range len(nodeNames) * len(namespaces) {
 		steps = append(steps, g.start(fmt.Sprint("p", i), nodeNames[i%3], namespaces[i/3]))
 	}
+	steps[len(steps)-1].Pause = 3000
+
 	for i, way := range []direction{ingress, egress} {
 		only := rule{Peer: peer{Pods: anywhere, App: apps[i]}}
 		first := policy{Namespace: namespaces[i], Name: "first", Rules: map[direction][]rule{way: {only}}}
@@ -110,6 +113,9 @@ func generate(seed int) []step {
 	for i := range episodes {
 		if i == rushAt {
 			steps = append(steps, g.rush()...)
+		}
+		if g.IntN(2) == 0 {
+			steps = append(steps, g.installDuringOutage(fmt.Sprint("new", i))...)
 		}
 		steps = append(steps, g.episode()...)
 	}
@@ -146,6 +152,19 @@ func (g *generator) episode() (steps []step) {
 		steps = append(steps, g.missedChanges(pick(g, g.members()...))...)
 	}
 	return append(steps, step{Do: "heal"})
+}
+
+// installDuringOutage creates a namespace, its policy and its pod, while the pod's node has no agent or no API server.
+// It must follow a heal, so that the node knows that the cluster has policies.
+func (g *generator) installDuringOutage(namespace string) []step {
+	node := pick(g, g.members()...)
+	outage := pick(g, step{Do: "agent", Node: node, How: "kill"}, step{Do: "api", Node: node, How: "down"})
+	outage.Pause = pick(g, 0, 1000)
+
+	denyAll := policy{Namespace: namespace, Name: "first", Rules: map[direction][]rule{ingress: {}, egress: {}}}
+	start := g.start(fmt.Sprint("p", g.IntN(podCount)), node, namespace)
+	start.Pause = 2000
+	return []step{outage, {Do: "install", Node: node, How: pick(g, teams...), Policy: denyAll}, start}
 }
 
 // rush replaces pods and bans addresses on all nodes, several times a second. That is ordinary work, and it has an

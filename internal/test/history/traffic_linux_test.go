@@ -110,6 +110,7 @@ func (h *history) chatter() {
 			f.send()
 		}
 		h.claimNeighbors()
+		h.spoof()
 		h.intrude()
 		h.mu.Unlock()
 	}
@@ -131,9 +132,12 @@ func (h *history) receive(s *sandbox, socket *net.UDPConn) {
 		}
 
 		h.mu.Lock()
-		if datagram := buffer[:size]; bytes.HasPrefix(datagram, []byte(strangerMarker)) {
+		switch datagram := buffer[:size]; {
+		case bytes.HasPrefix(datagram, []byte(strangerMarker)):
 			h.judgeStranger(s, source.Addr(), datagram)
-		} else {
+		case bytes.HasPrefix(datagram, []byte(spoofedMarker)):
+			h.judgeSpoofed(s, datagram)
+		default:
 			h.judgeArrival(s, source.Addr(), datagram)
 		}
 		h.mu.Unlock()
