@@ -123,7 +123,9 @@ func TestUninstallCleansANodeWhoseClusterIsGone(t *testing.T) {
 	db := r.add("shop/db")
 
 	r.kill(t)
-	r.do(t, "ip link del "+netif.HostName(db.name, "eth0")+"; ip link del cni0; ip link add cni0 type bridge")
+	r.do(t, "ip link del "+netif.HostName(db.name, "eth0"))
+	r.do(t, "ip link del cni0")
+	r.do(t, "ip link add cni0 type bridge")
 	require.NoError(t, os.RemoveAll(r.path("leases")))
 	require.Contains(t, r.do(t, "nft list ruleset"), db.ips[0].String())
 

@@ -24,6 +24,10 @@ const maxListed = 500
 // A nameSet has names of namespaces.
 type nameSet map[string]bool
 
+func (s nameSet) keepOnly(others nameSet) {
+	maps.DeleteFunc(s, func(name string, _ bool) bool { return !others[name] })
+}
+
 // isOpen reports whether we know that no policy selects pods in the namespace. It needs g.mu.
 func (g *gate) isOpen(namespace string) bool {
 	return g.known() && !g.lacksTiers() && !g.gatedNamespaces().Closes(namespace) && !g.isUnknown(namespace)
@@ -45,9 +49,9 @@ func (g *gate) stateOf(namespace string) (open, unknown bool) {
 	return g.isOpen(namespace), g.isUnknown(namespace)
 }
 
-// updateOpenNamespaces removes the gated namespaces from g.open, and reports whether the set has changed. It adds
-// namespaces only while the policies are listed and watched, because after a reconnection a Namespace can arrive before
-// its policy.
+// updateOpenNamespaces removes the gated and the deleted namespaces from g.open, and reports whether it has changed. It
+// adds namespaces only while the policies are listed and watched, because after a reconnection a Namespace can arrive
+// before its policy.
 func (g *gate) updateOpenNamespaces() (changed bool) {
 	candidates := g.open
 	if g.namespaces != nil && g.hasPolicyLists() && !g.missesPolicies {
@@ -58,6 +62,10 @@ func (g *gate) updateOpenNamespaces() (changed bool) {
 	}
 
 	open := openAmong(candidates, g.gatedNamespaces())
+	if g.namespaces != nil {
+		open.keepOnly(g.namespaces)
+	}
+
 	changed = g.open == nil || !maps.Equal(open, g.open)
 	g.open = open
 	return changed
@@ -66,7 +74,7 @@ func (g *gate) updateOpenNamespaces() (changed bool) {
 // openAmong returns the namespaces that a gate does not close. Calling Closes for each would take quadratic time.
 func openAmong(namespaces nameSet, gate remote.Gate) nameSet {
 	if open := listedAsOpen(gate); open != nil {
-		maps.DeleteFunc(open, func(name string, _ bool) bool { return !namespaces[name] })
+		open.keepOnly(namespaces)
 		return open
 	}
 
@@ -115,7 +123,7 @@ func (g *gate) fileContent() remote.Gate {
 	listed := g.open
 	if len(listed) > maxListed {
 		listed = g.localNamespaces()
-		maps.DeleteFunc(listed, func(name string, _ bool) bool { return !g.open[name] })
+		listed.keepOnly(g.open)
 	}
 
 	content.Closed = []string{remote.AllNamespaces}
