@@ -92,11 +92,13 @@
 // If the node routes the subnet to the bridge of a former network, each new container gets a route of its own, which a
 // DEL with prevResult removes. Containers on the two bridges cannot reach each other.
 //
-// DEL flushes the container's conntrack entries, so that its flows don't reach the next owner of the address. It takes
-// the addresses from prevResult, the namespace or the ipMasq rules. Since Linux 6.12 the kernel finds these entries
-// itself. On older kernels each DEL dumps the table, which takes 10 ms of CPU or more. So does the DEL of an IPv6
-// container on the many kernels that invert a filter for IPv6 addresses. To detect these, DEL creates and deletes an
-// entry in the discard range 100::/64, which a flow log may show.
+// DEL and GC flush the conntrack entries of the containers that they remove, so that their flows don't reach the next
+// owner of an address. They take the addresses from prevResult, the namespace, the ipMasq rules, or leases in the
+// format of host-local. A flush matches by address alone, so it needs a gateway or ipMasq, and spares addresses in use.
+//
+// Since Linux 6.12 the kernel finds these entries itself. On older kernels each DEL dumps the table, which takes 10 ms
+// of CPU or more. So does the DEL of an IPv6 container on the many kernels that invert a filter for IPv6 addresses. To
+// detect these, DEL creates and deletes an entry in the discard range 100::/64, which a flow log may show.
 //
 // # Netkit
 //

@@ -23,7 +23,7 @@ func (a *Attachment) Del(ctx context.Context, served func(host netif.Link) bool)
 	defer func() { freed() }()
 
 	var cleanupErr error // reported, but does not prevent the release of the address
-	addrs := a.routedAddresses()
+	addrs, fromResult := a.ownAddresses(ctx)
 	err := a.detach(ctx, func() error {
 		var gone bool
 		freed, gone = a.deleteMarkedEnd()
@@ -33,6 +33,8 @@ func (a *Attachment) Del(ctx context.Context, served func(host netif.Link) bool)
 				return err
 			}
 			cleanupErr = err
+		}
+		if !gone || !fromResult {
 			addrs = a.unusedAddresses(addrs)
 		}
 
@@ -217,7 +219,7 @@ func (a *Attachment) HostSide() []cni.Interface {
 	return slices.DeleteFunc(part.Interfaces, func(i cni.Interface) bool { return i.Sandbox != "" })
 }
 
-// GC deletes the pairs and rules of this network whose attachments are not valid, then runs
+// GC deletes the pairs, rules and conntrack entries of this network whose attachments are not valid, then runs
 // GC of the IPAM plugin. It continues after errors.
 func (a *Attachment) GC(ctx context.Context, valid []cni.Attachment) error {
 	keep := map[cni.Attachment]bool{}
@@ -237,6 +239,8 @@ func (a *Attachment) GC(ctx context.Context, valid []cni.Attachment) error {
 	}
 
 	errs = append(errs, a.collectRules(ctx, valid), a.notify.run(ctx, (*cni.Delegate).GC))
+	a.flushConntrack(a.unusedAddresses(a.staleAddresses(ctx, valid)))
+
 	if a.delegate != nil {
 		errs = append(errs, a.delegate.GC(ctx))
 	}

@@ -237,7 +237,6 @@ func (a *Attachment) collectRules(ctx context.Context, valid []cni.Attachment) e
 
 	err := errors.Join(a.rules.Masquerade.GC(a.Owner.Network, owners...),
 		a.rules.SourceMACs.GC(a.Owner.Network, owners...), a.collectPorts(ctx, owners))
-	a.flushConntrack(nil)
 	return ignoreUnsupported(err)
 }
 
