@@ -69,6 +69,8 @@ type Keys struct {
 	Capabilities map[string]bool
 	RulesDir     string
 
+	IsGateway, IsDefaultGateway, IPMasq bool
+
 	IPAM struct {
 		Type, DataDir string
 		Ranges        [][]rangeKeys
@@ -91,6 +93,9 @@ func (k Keys) hasSubnets(prefixes []netip.Prefix) bool {
 
 // Routes reports whether the plugin is known to route to each pod, without a bridge.
 func (k Keys) Routes() bool { return strings.HasSuffix(k.Type, "ptp") }
+
+// Tracked reports whether the node's conntrack sees the packets of a bridge or ptp plugin's pods.
+func (k Keys) Tracked() bool { return k.Routes() || k.IsGateway || k.IsDefaultGateway || k.IPMasq }
 
 // Ours reports whether the plugin is cnikit-bridge or cnikit-ptp.
 func (k Keys) Ours() bool { return k.Type == BridgeType || k.Type == PTPType }

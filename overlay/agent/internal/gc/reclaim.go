@@ -6,12 +6,15 @@ import (
 	"errors"
 	"fmt"
 	"log/slog"
+	"net/netip"
 	"os"
 	"path/filepath"
 	"slices"
 	"time"
 
+	"github.com/cnikit/cnikit/cni/netif"
 	"github.com/cnikit/cnikit/internal/codes"
+	"github.com/cnikit/cnikit/internal/kernel/nat"
 	"github.com/cnikit/cnikit/internal/wait"
 	"github.com/cnikit/cnikit/ipam"
 	"github.com/cnikit/cnikit/ipam/plugin"
@@ -188,12 +191,20 @@ func (r *Reclaimer) release(ctx context.Context, file conflist.File, leases []le
 	ctx, cancel := context.WithTimeout(ctx, host.AskTimeout)
 	defer cancel()
 
-	dir := filepath.Join(conflist.KeysOf(file.Text)[0].LeaseDir(file.Name), file.Name)
+	first := conflist.KeysOf(file.Text)[0]
+	dir := filepath.Join(first.LeaseDir(file.Name), file.Name)
+	renewed := func(l lease) bool {
+		current, _ := leaseOf(dir, l.Reservation)
+		return current != l
+	}
+
 	err = store.Update(ctx, func(tx ipam.Tx) error {
+		leases = slices.DeleteFunc(leases, renewed)
+		if err := flushConntrack(first, leases); err != nil {
+			r.Log.Warn("the conntrack entries of dead pods remain until they time out", "error", err)
+		}
+
 		for _, l := range leases {
-			if current, _ := leaseOf(dir, l.Reservation); current != l {
-				continue
-			}
 			if err := tx.Release(l.Address, l.Owner); err != nil {
 				return err
 			}
@@ -204,4 +215,32 @@ func (r *Reclaimer) release(ctx context.Context, file conflist.File, leases []le
 		return nil
 	})
 	return freed, err
+}
+
+// flushConntrack keeps the next pods with the IPs of these leases from inheriting the dead pods' connections. A flush
+// matches by address alone, so it spares an isolated network, which may have the IPs of another one, and an IP that a
+// pod uses without holding its lease.
+func flushConntrack(main conflist.Keys, leases []lease) error {
+	if !main.Tracked() {
+		return nil
+	}
+
+	node, err := netif.Current()
+	if err != nil {
+		return err
+	}
+	defer node.Close()
+
+	holderOf, err := node.Holders(netif.Reach{Bridge: main.Bridge, Routed: true})
+	if err != nil {
+		return err
+	}
+
+	var unused []netip.Addr
+	for _, l := range leases {
+		if holder, err := holderOf(l.Address); err == nil && holder.Index == 0 {
+			unused = append(unused, l.Address)
+		}
+	}
+	return nat.DeleteFlowsOf(unused...)
 }
