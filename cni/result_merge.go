@@ -30,7 +30,7 @@ func MergeResults(results ...*Result) *Result {
 			}
 		}
 		for i := range r.Routes {
-			if !r.Routes[i].GW.IsValid() && !r.onLink(r.Routes[i]) {
+			if !r.Routes[i].nextHop().IsValid() && !r.onLink(r.Routes[i]) {
 				r.Routes[i].GW = r.gateway(r.Routes[i].Dst)
 			}
 		}
@@ -42,6 +42,15 @@ func MergeResults(results ...*Result) *Result {
 		merged.Extra = joinExtra(merged.Extra, r.Extra)
 	}
 	return merged
+}
+
+// nextHop returns the route's gateway, or else the first one in the list "gws", which a route may have in its place.
+func (r Route) nextHop() netip.Addr {
+	var gws []netip.Addr
+	if r.GW.IsValid() || json.Unmarshal(r.Extra["gws"], &gws) != nil || len(gws) == 0 {
+		return r.GW
+	}
+	return gws[0]
 }
 
 // gateway returns the first gateway in the family of a destination.
@@ -201,18 +210,19 @@ func (r *Result) part(partIndex int, owners []int) *Result {
 
 // routeOwner returns the index of the part that a route belongs to; see [Result.Split].
 func routeOwner(route Route, parts []*Result) int {
-	if !route.GW.IsValid() {
+	via := route.nextHop()
+	if !via.IsValid() {
 		if owner := slices.IndexFunc(parts, func(part *Result) bool { return part.isGateway(route.Dst) }); owner >= 0 {
 			return owner
 		}
 	}
 
 	owner := slices.IndexFunc(parts, func(part *Result) bool {
-		if !route.GW.IsValid() {
+		if !via.IsValid() {
 			return part.hasFamily(route.Dst) && !part.gateway(route.Dst).IsValid()
 		}
 		return slices.ContainsFunc(part.IPs, func(ip IP) bool {
-			return ip.Gateway == route.GW || ip.Address.Masked().Contains(route.GW)
+			return ip.Gateway == via || ip.Address.Masked().Contains(via)
 		})
 	})
 	return max(owner, 0) // the first part if none matches

@@ -180,3 +180,18 @@ func TestDNSJoin(t *testing.T) {
 	assert.Equal(t, []string{"o"}, other.Options)
 	assert.Equal(t, "3", string(other.Extra["y"]))
 }
+
+func TestARouteWithSeveralGatewaysSurvivesMergeAndSplit(t *testing.T) {
+	attached := func(name, subnet, routes string) *cni.Result {
+		return parse(t, `{"cniVersion": "1.1.0", "interfaces": [{"name": "`+name+`", "sandbox": "/ns"}],
+			"ips": [{"address": "`+subnet+`.5/24", "gateway": "`+subnet+`.1", "interface": 0}], "routes": `+routes+`}`)
+	}
+	second := attached("net1", "10.2.0", `[{"dst": "10.5.0.0/16", "gws": ["10.2.0.8", "10.2.0.9"]}]`)
+
+	merged := cni.MergeResults(attached("eth0", "10.1.0", "[]"), second)
+	require.Equal(t, second.Routes, merged.Routes, "gws excludes gw")
+
+	parts := merged.Split("eth0", "net1")
+	require.Empty(t, parts[0].Routes)
+	require.Equal(t, second.Routes, parts[1].Routes)
+}

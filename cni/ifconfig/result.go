@@ -1,6 +1,7 @@
 package ifconfig
 
 import (
+	"fmt"
 	"net/netip"
 
 	"github.com/cnikit/cnikit/cni"
@@ -28,6 +29,7 @@ func Apply(i netif.Interface, r *cni.Result) error {
 // Routes returns the routes of a result in the form for the kernel. A route without a gateway
 // gets the first gateway of its family, unless its destination is the subnet of an address, or
 // its scope is the link. The gateways 0.0.0.0 and "::" also stand for a destination on the link.
+// A route with a list of next hops, the key gws, fails [netif.Route.Validate], so it cannot be added.
 func Routes(r *cni.Result) []netif.Route {
 	const linkScope = 253 // RT_SCOPE_LINK; higher values are narrower scopes
 
@@ -38,6 +40,10 @@ func Routes(r *cni.Result) []netif.Route {
 		onLink := route.Scope != nil && *route.Scope >= linkScope
 		if !route.GW.IsValid() && !onLink {
 			routes[i].Via = gatewayFor(r.IPs, route.Dst)
+		}
+
+		if gws, ok := route.Extra["gws"]; ok {
+			_ = routes[i].UnmarshalJSON(fmt.Appendf(nil, `{"gws": %s}`, gws)) // any JSON value decodes
 		}
 	}
 	return routes

@@ -41,6 +41,20 @@ func TestRoutesGetTheGatewayThatTheyLeaveOut(t *testing.T) {
 	}
 }
 
+func TestApplyRefusesARouteWithSeveralGateways(t *testing.T) {
+	pod := newSpace(t).Namespace
+	link, _, err := pod.CreateVeth(netif.Veth{Name: "eth0", Peer: "peer"}, pod)
+	require.NoError(t, err)
+	result, err := cni.ParseResult([]byte(`{"cniVersion": "1.1.0", "ips": [{"address": "10.1.0.5/24"}],
+		"routes": [{"dst": "10.5.0.0/16", "gws": ["10.1.0.1", "10.1.0.2"]}]}`), "1.1.0")
+	require.NoError(t, err)
+
+	var invalid *netif.InvalidRoute
+	require.ErrorAs(t, ifconfig.Apply(pod.On(link), result), &invalid)
+	require.Equal(t, "gws", invalid.Key)
+	require.NoError(t, pod.On(link).DeleteRoutes(ifconfig.Routes(result)...))
+}
+
 func TestApply(t *testing.T) {
 	pod := newSpace(t).Namespace
 	result := &cni.Result{

@@ -26,19 +26,30 @@ type Route struct {
 	Priority int        // lower wins; 0: the kernel's default for the family (IPv4 0, IPv6 1024)
 	Table    *int       // nil or 0: main
 	Scope    *int       // nil: link without Via, else global; IPv6 ignores it
+
+	// gws is the JSON value of the unsupported key "gws". It is refused by Validate and not while decoding, so that a
+	// DEL still gets its routes.
+	gws string
 }
 
 // UnmarshalJSON reads the keys of a CNI result, so that a configuration can contain a list
 // of routes: dst, gw, mtu, advmss, priority, table and scope. The gateway may also have
-// the key via.
+// the key via. A list of next hops under the key gws is not supported: it makes [Route.Validate] fail.
 func (r *Route) UnmarshalJSON(data []byte) error {
 	type fields Route
 	keys := struct {
 		*fields
-		GW netip.Addr
+		GW  netip.Addr
+		GWs json.RawMessage
 	}{fields: (*fields)(r)}
 	if err := json.Unmarshal(data, &keys); err != nil {
 		return err
+	}
+
+	var hops []any
+	isEmptyList := json.Unmarshal(keys.GWs, &hops) == nil && len(hops) == 0
+	if !isEmptyList {
+		r.gws = string(keys.GWs)
 	}
 
 	switch {
@@ -127,7 +138,7 @@ const (
 	maxAdvMSS   = 65495
 )
 
-// InvalidRoute reports a route that is invalid for every kernel.
+// InvalidRoute reports a route that is invalid for every kernel, or that has the unsupported key gws.
 type InvalidRoute struct {
 	Route  Route
 	Key    string // of a configuration or result: "dst", "gw", "mtu", …
@@ -144,6 +155,13 @@ func (e *InvalidRoute) Error() string {
 // Validate reports the first invalid field, as an [*InvalidRoute]; nil for a valid route.
 // It does not send a request to the kernel.
 func (r Route) Validate() error {
+	if r.gws != "" {
+		return &InvalidRoute{
+			Route: r, Key: "gws", Field: "Via", Value: r.gws,
+			Reason: "is not supported", Fix: `name one gateway with "gw" instead`,
+		}
+	}
+
 	for _, check := range []func() *InvalidRoute{r.checkDst, r.checkVia, r.checkNumbers} {
 		if bad := check(); bad != nil {
 			bad.Route = r

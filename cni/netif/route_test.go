@@ -110,6 +110,23 @@ func TestRouteEqual(t *testing.T) {
 }
 
 // A configuration has routes in the format of a CNI result.
+func TestARouteWithSeveralGatewaysDecodesButIsInvalid(t *testing.T) {
+	for gws, valid := range map[string]bool{
+		`["10.1.0.1","10.1.0.2"]`: false, `["10.1.0.1"]`: false, `"10.1.0.1"`: false, `[]`: true, `null`: true,
+	} {
+		var route netif.Route
+		require.NoError(t, json.Unmarshal([]byte(`{"dst": "10.5.0.0/16", "gws": `+gws+`}`), &route), "a DEL needs it")
+		if valid {
+			require.NoError(t, route.Validate())
+			continue
+		}
+
+		var invalid *netif.InvalidRoute
+		require.ErrorAs(t, route.Validate(), &invalid, gws)
+		require.Equal(t, []any{"gws", gws}, []any{invalid.Key, invalid.Value})
+	}
+}
+
 func TestRouteFromJSON(t *testing.T) {
 	scope := 253
 	via := netif.Route{

@@ -54,6 +54,7 @@ type node struct {
 	kind, leases string
 	keys         string // further keys of the configuration, each after a comma
 	ranges       string // of the IPAM plugin
+	routes       string // further routes of the IPAM plugin, each after a comma
 }
 
 func newNode(t *testing.T, kind string) *node {
@@ -71,9 +72,9 @@ func (n *node) handle(name string, command cni.Command, p *pod) error {
 	r.Delegates = b.Delegates
 	config := fmt.Sprintf(`{"cniVersion": "1.1.0", "name": "pods", "type": %q, "isGateway": true, "hairpinMode": true, "ipMasq": true, "macspoofchk": true,
 		"ipam": {"type": "cnikit-ipam", "dataDir": %q, "ranges": %s,
-			"routes": [{"dst": "0.0.0.0/0"}, {"dst": "::/0"}]},
-		"runtimeConfig": {"portMappings": [{"hostPort": %d, "containerPort": 80, "protocol": "tcp"}, {"hostPort": %[4]d, "containerPort": 80, "protocol": "udp"}]}`,
-		name, n.leases, n.ranges, p.port) + n.keys
+			"routes": [{"dst": "0.0.0.0/0"}, {"dst": "::/0"}%s]},
+		"runtimeConfig": {"portMappings": [{"hostPort": %d, "containerPort": 80, "protocol": "tcp"}, {"hostPort": %[5]d, "containerPort": 80, "protocol": "udp"}]}`,
+		name, n.leases, n.ranges, n.routes, p.port) + n.keys
 	if command == cni.CommandCheck || command == cni.CommandAdd && name == "portmap" {
 		config += `, "prevResult": ` + string(p.result)
 	}

@@ -166,14 +166,16 @@ func Hosts(prefixes []netip.Prefix) []netip.Addr {
 
 // kernelRoutes returns the routes of the result to set, without the routes of subnetRoutes.
 func (l *Layout) kernelRoutes() []netif.Route {
-	routes := l.Routes
-	if l.offLink {
-		routes = slices.DeleteFunc(slices.Clone(routes), func(r cni.Route) bool {
-			direct := !r.GW.IsValid() || r.GW.IsUnspecified()
-			return direct && slices.ContainsFunc(l.IPs, func(ip cni.IP) bool { return ip.Address.Masked() == r.Dst })
-		})
+	routes := ifconfig.Routes(&cni.Result{IPs: l.IPs, Routes: l.Routes})
+	if !l.offLink {
+		return routes
 	}
-	return ifconfig.Routes(&cni.Result{IPs: l.IPs, Routes: routes})
+
+	return slices.DeleteFunc(routes, func(r netif.Route) bool {
+		direct := !r.Via.IsValid() || r.Via.IsUnspecified()
+		toSubnet := slices.ContainsFunc(l.IPs, func(ip cni.IP) bool { return ip.Address.Masked() == r.Dst })
+		return direct && toSubnet && r.Validate() == nil // an invalid route stays, so that the ADD refuses it
+	})
 }
 
 // subnetRoutes returns the routes to the other hosts of the subnets through the gateways.

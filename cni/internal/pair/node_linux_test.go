@@ -1,6 +1,7 @@
 package pair_test
 
 import (
+	"bytes"
 	"errors"
 	"slices"
 	"sync"
@@ -13,6 +14,7 @@ import (
 	"github.com/cnikit/cnikit/cni/netif"
 	"github.com/cnikit/cnikit/cni/portmap"
 	"github.com/cnikit/cnikit/internal/test/guest"
+	"github.com/cnikit/cnikit/internal/test/plugintest"
 	"github.com/cnikit/cnikit/internal/test/testenv"
 )
 
@@ -119,6 +121,27 @@ func TestUnknownLink(t *testing.T) {
 		n.keys = `, "link": "tap"`
 		require.ErrorContains(t, n.run(cni.CommandAdd, newPod(t, 8080)),
 			`link="tap": is not a supported link type; use "veth" or "netkit"`)
+	})
+}
+
+func TestOnlyADDRefusesARouteWithSeveralGateways(t *testing.T) {
+	eachKind(t, func(t *testing.T, n *node) {
+		running, refused := newPod(t, 8080), newPod(t, 8081)
+		require.NoError(t, n.call(n.kind, cni.CommandAdd, running))
+		before := n.state(t, refused)
+
+		for _, dst := range []string{"10.5.0.0/16", "10.1.0.0/24"} { // ptp has its own route to the subnet
+			n.routes = `, {"dst": "` + dst + `", "gws": ["10.1.0.8", "10.1.0.9"]}`
+			plugintest.RequireCode(t, n.call(n.kind, cni.CommandAdd, refused), cni.CodeInvalidConfig, "gws", "10.1.0.8", dst)
+			require.Empty(t, before.Diff(n.state(t, refused)))
+		}
+
+		// An earlier release has repeated the key in its result.
+		running.result = bytes.Replace(running.result, []byte(`"dst"`), []byte(`"gws": ["10.1.0.8"], "dst"`), 1)
+		require.NoError(t, n.call(n.kind, cni.CommandCheck, running))
+		n.keys = `, "prevResult": ` + string(running.result)
+		require.NoError(t, n.call(n.kind, cni.CommandDel, running))
+		n.requireUnused(t)
 	})
 }
 
