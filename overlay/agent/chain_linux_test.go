@@ -110,7 +110,7 @@ func TestAChainedPluginFromInstallationToUninstall(t *testing.T) {
 			assert.Contains(t, string(out), "shop-recorder")
 			stop := n.start(t, flags...)
 			n.await(t, isSettled)
-			list := n.awaitPlugins(t, first, "shop-notices", "shop-recorder", "shop-portmap")
+			list := n.awaitPlugins(t, first, "shop-recorder", "shop-portmap")
 			assert.Equal(t, "1.1.0", list.Version())
 			claimed, _ := filepath.Glob(n.bin() + "/cnikit-*")
 			assert.Empty(t, claimed)
@@ -128,7 +128,7 @@ func TestAChainedPluginFromInstallationToUninstall(t *testing.T) {
 			require.NoError(t, os.Rename(path+".new", path))
 			require.NoError(t, os.Mkdir(n.dir+"/conf/test", 0o755))
 			require.NoError(t, os.WriteFile(n.dir+"/conf/test/a.conf", []byte(`{"type": "drop-in"}`), 0o600))
-			list = n.awaitPlugins(t, first, "shop-notices", "shop-recorder", "shop-portmap", "mesh", "drop-in")
+			list = n.awaitPlugins(t, first, "shop-recorder", "shop-portmap", "mesh", "drop-in")
 
 			runner := n.machine.Runner(t, n.bin(), n.dir+"/cache")
 			pod := chain.Attachment{
@@ -142,7 +142,7 @@ func TestAChainedPluginFromInstallationToUninstall(t *testing.T) {
 			// The runtime deletes a pod with the conflist of its ADD.
 			stop()
 			stop = n.start(t, append(flags, "-unchained")...)
-			n.awaitPlugins(t, first, "shop-notices", "shop-portmap", "mesh", "drop-in")
+			n.awaitPlugins(t, first, "shop-portmap", "mesh", "drop-in")
 			n.await(t, func(r status.Report) bool { return r.Ready })
 			require.NoError(t, runner.Del(t.Context(), list, pod))
 			assert.Contains(t, n.steps(t), "DEL")

@@ -221,10 +221,10 @@ func (n *node) startAgent() {
 }
 
 // newNamespace mounts a namespace as a runtime does. GC would ignore a path below /proc.
-func newNamespace(b *testing.B) *cnitest.Namespace {
-	ns, err := cnitest.CreateNamespace(b.TempDir(), "netns")
-	require.NoError(b, err)
-	b.Cleanup(func() { _ = ns.Remove() })
+func newNamespace(t testing.TB) *cnitest.Namespace {
+	ns, err := cnitest.CreateNamespace(t.TempDir(), "netns")
+	require.NoError(t, err)
+	t.Cleanup(func() { _ = ns.Remove() })
 	return ns
 }
 

@@ -1,7 +1,9 @@
 package plugins
 
 import (
+	"context"
 	"fmt"
+	"maps"
 	"os"
 	"path/filepath"
 	"runtime"
@@ -33,22 +35,41 @@ func All() cni.Builtin {
 //
 // They work like those of [All], but the network installs no file of the reference network. Its conflist still names
 // cnikit-ipam, which is built into the first two. The map is new, so you can add, replace or delete plugins.
+//
+// The first two also report each pod to the agent before they set its link up. They run the map's entry
+// PROGRAM-notices for that, even if you replace it, and the standard one if you delete it.
 func For(program string) cni.Builtin {
 	agent := remote.Client{}
-	notices := guard.Notices()
+	all := cni.Builtin{}
+	notices := currentNotices{all, program + "-notices"}
 
 	delegates := cni.Executors{cni.Builtin{plugin.Type: ipam(), "cnikit-notices": notices}, cni.Exec{}}
 	bridge, ptp := bridge.Plugin(), ptp.Plugin()
 	bridge.Delegates, ptp.Delegates = delegates, delegates
 
-	return cni.Builtin{
+	maps.Copy(all, cni.Builtin{
 		program + "-bridge":    agent.WithMTU(bridge.Handler()),
 		program + "-ptp":       agent.WithMTU(ptp.Handler()),
 		program + "-portmap":   portmap.Plugin().Handler(),
 		program + "-loopback":  loopback.Plugin().Handler(),
 		program + "-bandwidth": bandwidth.Handler(),
-		program + "-notices":   notices,
+		program + "-notices":   guard.Notices(),
+	})
+	return all
+}
+
+// currentNotices looks a plugin up at each call, because a program may replace it after [For] has returned.
+type currentNotices struct {
+	plugins cni.Builtin
+	name    string
+}
+
+// Handle implements [cni.Handler].
+func (c currentNotices) Handle(ctx context.Context, inv cni.Invocation) ([]byte, error) {
+	if h := c.plugins[c.name]; h != nil {
+		return h.Handle(ctx, inv)
 	}
+	return guard.Notices().Handle(ctx, inv)
 }
 
 // ipam takes IPs from the configuration's ranges, or from the agent if the configuration says so.

@@ -98,7 +98,6 @@ func TestGeneratedTestsFindMistakes(t *testing.T) {
 		},
 		"network": {
 			{"an agent that does not start", "main.go", "Program:", "MTU: 1, Program:"},
-			{"no notices", "main.go", "plugins.For(name)", pluginsWithout("notices")},
 			{"no host ports", "main.go", "plugins.For(name)", pluginsWithout("portmap")},
 			{"plugins of another name", "cmd/mine-plugins/main.go", `For("mine")`, `For("yours")`},
 			{"no rule for Nodes", "mine.yaml", "[nodes]", "[node]"},
@@ -180,7 +179,7 @@ func TestGeneratedNetworkFollowsTheGuides(t *testing.T) {
 		author.edit(t, "main.go", "import (", `import ("github.com/cnikit/cnikit/cni/loopback"`)
 		author.edit(t, "main_linux_test.go", "defer listener.Close()", `defer listener.Close()
 			list, _ := os.ReadFile(two.Path("/etc/cni/net.d/10-mine.conflist"))
-			require.Regexp(t, "(?s)mine-ptp.*mine-notices.*mine-extra.*mine-portmap", string(list))`)
+			require.Regexp(t, "(?s)mine-ptp.*mine-extra.*mine-portmap", string(list))`)
 		author.shell(t, "go test .")
 	})
 

@@ -5,6 +5,7 @@ import (
 	"log/slog"
 	"os"
 	"path/filepath"
+	"slices"
 	"strings"
 	"testing"
 
@@ -12,8 +13,10 @@ import (
 	"github.com/stretchr/testify/require"
 
 	"github.com/cnikit/cnikit/cni"
+	"github.com/cnikit/cnikit/cni/bridge"
 	"github.com/cnikit/cnikit/cni/install"
 	"github.com/cnikit/cnikit/cni/loopback"
+	"github.com/cnikit/cnikit/cni/ptp"
 	"github.com/cnikit/cnikit/examples/bridge-vxlan/plugins"
 	"github.com/cnikit/cnikit/internal/codes"
 )
@@ -50,14 +53,47 @@ func orderOf(conflist string) string {
 	return strings.Join(types, " ")
 }
 
+// A chained plugin for notices runs only after the link is up, so it is the second choice.
+func TestTheProgramsMainPluginSendsNoticesIfItCan(t *testing.T) {
+	for kind, plain := range map[string]cni.Handler{"bridge": bridge.Plugin().Handler(), "ptp": ptp.Plugin().Handler()} {
+		main := "agent-" + kind
+		for name, c := range map[string]struct {
+			change  func(cni.Builtin)
+			chained bool
+		}{
+			"standard":             {change: func(cni.Builtin) {}},
+			"wrapped":              {change: func(b cni.Builtin) { b[main] = struct{ cni.Handler }{b[main]} }},
+			"without the entry":    {change: func(b cni.Builtin) { delete(b, "agent-notices") }},
+			"without the delegate": {change: func(b cni.Builtin) { b[main] = plain }, chained: true},
+			"ignoring the key":     {change: func(b cni.Builtin) { b[main] = loopback.Plugin().Handler() }, chained: true},
+		} {
+			k := newKeeper(t, "", withOwnPlugins(t), func(s *Settings) {
+				s.Plugin = kind
+				c.change(s.Builtin)
+			})
+
+			want := main
+			if c.chained {
+				want = "agent-notices"
+			}
+			for _, serve := range []Services{{Gate: true}, {Notices: true}} {
+				all := KeysOf([]byte(made(t, k, serve)))
+				senders := slices.DeleteFunc(all, func(p Keys) bool { return p.Notify == nil })
+				require.Len(t, senders, 1, "%s, %s", kind, name)
+				assert.Equal(t, want, senders[0].Type, name)
+			}
+		}
+	}
+}
+
 func TestTheChainIsInEveryConflistOnce(t *testing.T) {
 	const main, rest = `{"type": "main"}`, `{{range .Chained}}, {{json .}}{{end}}`
 	const notices, a, b, x = `, {"type": "cnikit-notices"}`, `, {"type": "a"}`, `, {"type": "b"}`, `, {"type": "x"}`
 	chain := []ChainedPlugin{{Type: "a", Capabilities: []string{"portMappings", "bandwidth"}}, {Type: "b"}}
 
 	for _, c := range []struct{ plugin, template, want string }{
-		{"bridge", "", "bridge notices a b portmap bandwidth"},
-		{"ptp", "", "ptp notices a b portmap bandwidth"},
+		{"bridge", "", "bridge a b portmap bandwidth"},
+		{"ptp", "", "ptp a b portmap bandwidth"},
 		{"ptp", templateOf(main), "main notices a b bandwidth"},
 		{"ptp", templateOf(main + x + rest), "main notices x a b portmap bandwidth"},
 		{"ptp", templateOf(main + rest + notices), "main portmap cnikit-notices a b bandwidth"},
@@ -113,9 +149,9 @@ func TestUpgradesAndRollbacksKeepOneEntryAndThoseOfOthers(t *testing.T) {
 	for from := range releases {
 		present := install.File{Content: withForeign([]byte(madeWithPorts(t, keeperOf(from))), []foreignPlugin{mesh})}
 		for to := range releases {
-			want := "ptp notices extra portmap bandwidth mesh"
+			want := "ptp extra portmap bandwidth mesh"
 			if to == "neither" {
-				want = "ptp notices portmap bandwidth mesh"
+				want = "ptp portmap bandwidth mesh"
 			}
 
 			k := keeperOf(to)
@@ -123,6 +159,15 @@ func TestUpgradesAndRollbacksKeepOneEntryAndThoseOfOthers(t *testing.T) {
 			assert.Equal(t, want, orderOf(string(merged.Content)), "from %s to %s", from, to)
 		}
 	}
+}
+
+func TestTheChainedNoticesOfAnEarlierReleaseAreNotKept(t *testing.T) {
+	earlier := templateOf(`{"type": "agent-bridge"}, {"type": "agent-notices"}, {"type": "mesh"}`)
+	k := newKeeper(t, "", withOwnPlugins(t))
+
+	merged := k.merge(install.File{Content: []byte(madeWithPorts(t, k))}, install.File{Content: []byte(earlier)})
+	assert.Equal(t, "bridge portmap bandwidth mesh", orderOf(string(merged.Content)))
+	assert.Contains(t, k.bundled, "agent-notices", "the runtime deletes a pod with the conflist of its ADD")
 }
 
 func TestEachChainedPluginComesFromAFileThatServesIt(t *testing.T) {

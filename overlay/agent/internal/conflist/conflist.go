@@ -74,6 +74,7 @@ type Settings struct {
 	bundled      []string     // the executables that the agent installs
 	replaceable  []string     // the ones among them that the operator may have installed instead
 	embeddedIPAM []string     // the IPAM plugins that are built into their plugins, and have no file
+	notifying    []string     // the program's own bridge and ptp, if they can send notices as ours do
 	unusable     error        // why the requested template cannot tell us which plugins it needs
 	ownTemplate  bool         // the template is the program's, not an operator's
 	wantsPortmap bool         // no plugin of the template serves hostPort
@@ -86,6 +87,7 @@ func (s *Settings) Load(ctx context.Context, log *slog.Logger) {
 	s.portsRefused = sync.OnceValue(func() error { return tryPorts(ctx) })
 
 	s.chainEntries, s.badChain = s.parseChain()
+	s.notifying = s.findNotifying(ctx)
 
 	s.ownTemplate = s.Template != nil
 	if s.TemplateFile != "" {

@@ -96,6 +96,33 @@ func (s Settings) builtInIPAM(ctx context.Context) (found []string) {
 	return found
 }
 
+// findNotifying returns the program's own bridge and ptp, if they have the delegate cnikit-notices built in. It asks
+// them, because their names prove nothing: without the delegate the key "notify" would fail every ADD, and a plugin
+// that ignores the key would leave its pods unprotected.
+func (s Settings) findNotifying(ctx context.Context) (found []string) {
+	ctx, cancel := context.WithTimeout(ctx, host.AskTimeout)
+	defer cancel()
+
+	// The answer must not depend on the node. So the bridge doesn't exist, and the delegate, which does nothing without
+	// a socket, also stands in for the IPAM plugin that ptp requires.
+	const format = `{"cniVersion": "1.1.0", "name": "probe", "type": %q, "notify": %q,
+		"bridge": "cnikit-absent", "ipam": {"type": %q}}`
+	isReady := func(plugin, notify string) bool {
+		status := cni.Invocation{Command: cni.CommandStatus, Config: fmt.Appendf(nil, format, plugin, notify, NoticesType)}
+		_, err := s.Builtin.Execute(ctx, plugin, status)
+		return err == nil
+	}
+
+	for _, kind := range []string{"bridge", "ptp"} {
+		plugin := s.typeOf("cnikit-" + kind)
+		// A plugin that ignores the key is ready with any delegate. The order makes a timeout count as a no.
+		if s.HasOwn(kind) && !isReady(plugin, "cnikit-absent") && isReady(plugin, NoticesType) {
+			found = append(found, plugin)
+		}
+	}
+	return found
+}
+
 // CheckExecutables returns an error if the directory lacks the plugins, such as the directory of an
 // agent that was built alone.
 func (s Settings) CheckExecutables() error {

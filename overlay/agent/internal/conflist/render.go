@@ -291,7 +291,9 @@ func (s Settings) sendsNotices(k Keys) bool {
 	if k.Notify != nil {
 		return k.Notify == NoticesType
 	}
-	return k.Ours() || k.Type == NoticesType || k.Type == s.Program+"-notices"
+
+	chained := k.Type == NoticesType || k.Type == s.Program+"-notices"
+	return chained || k.Ours() || slices.Contains(s.notifying, k.Type)
 }
 
 // SendsNotices reports whether a plugin of the conflist can report its pods to the agent.
