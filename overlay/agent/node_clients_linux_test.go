@@ -4,6 +4,7 @@ import (
 	"fmt"
 	"net/netip"
 	"testing"
+	"time"
 
 	"github.com/stretchr/testify/require"
 
@@ -55,4 +56,44 @@ func TestARoutedClientDoesNotPassAPolicyAsTheNode(t *testing.T) {
 	requireSources("10.244.1.0", "fd00:1::")
 	a.awaitNoFinding(t, refused)
 	require.Contains(t, a.runCommand(t, exitOK, "plan"), "nothing to do")
+}
+
+// The client enters at node b, which sees only one direction. The pods and their policy are on node a.
+func TestThePodsOwnNodeJudgesARoutedClient(t *testing.T) {
+	t.Parallel()
+	c := newCluster(t, 3)
+	a, b, client := c.hosts[0], c.hosts[1], c.hosts[2]
+	c.nodes = c.nodes[:2]
+	c.publish(t)
+	client.do(t, "ip route add 10.244.0.0/16 via 192.0.2.2")
+
+	api := newShopAPI(t, a)
+	for _, n := range c.nodes {
+		api.put(n)
+	}
+	a.startOn(t, api, "-network-policy")
+	b.start(t)
+	a.awaitStatus(t, policiesHold)
+	b.awaitStatus(t, isSettled)
+	for _, h := range []*host{a, b} {
+		h.setRPFilter(t, "all", "2")
+	}
+	b.do(t, "iptables -A FORWARD -m conntrack --ctstate INVALID -j DROP")
+
+	dial := func(name string, limit time.Duration) (*echoClient, error) {
+		p := a.newPod(t, name).named("shop/" + name)
+		require.NoError(t, p.add(t))
+		serveEcho(t, p.ns, p.ips[:1])
+		return dialEcho(client.ns, "tcp", netip.Addr{}, 0, netip.AddrPortFrom(p.ips[0], echoPort), limit)
+	}
+
+	allowed, err := dial("other", patience)
+	require.NoError(t, err)
+	defer allowed.abort()
+	source, err := allowed.ask("upload", 20000, patience)
+	require.NoError(t, err)
+	require.Equal(t, "192.0.2.3", source.String())
+
+	_, err = dial("db", time.Second)
+	require.Error(t, err)
 }

@@ -48,7 +48,7 @@ func TestTheAgentBesideAFirewall(t *testing.T) {
 	b.do(t, "iptables -t nat -I POSTROUTING -o eth0 -j SNAT --to 192.0.2.22")
 	start(b, "-track-tunnel=always")
 	b.awaitPage(t, "/metrics", "cnikit_filter_tunnel_tracked 1")
-	b.awaitOutput(t, "nft list ruleset", "notrack", 0)
+	b.awaitOutput(t, "nft list ruleset", "do not track tunnel packets", 0)
 	q.requireCutOff(t, p.ips[0], "the source filter drops the translated address")
 	unknown := finding{Code: codes.UnknownTunnelSource, Text: []string{" 192.0.2.22;"}}
 	a.awaitOnlyFindings(t, unknown)

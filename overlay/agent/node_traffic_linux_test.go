@@ -85,10 +85,10 @@ type limit struct {
 func limits() []limit {
 	return []limit{
 		{
-			"node a sees only one direction, so kube-proxy drops the stream as invalid, or cannot undo its translation",
+			"node a sees only one direction, so kube-proxy cannot undo its translation",
 			"configure.md", "a routed client needs `translateSources`",
 			func(c cell, opened *stage, now stage) bool {
-				oneWay := c.from == fromRouted && (c.to == toPod && c.network == "tcp" || c.to == toPlainService)
+				oneWay := c.from == fromRouted && c.to == toPlainService
 				return oneWay && !now.translates && (opened == nil || c.network == "udp")
 			},
 		},

@@ -22,7 +22,7 @@ func (t *table) layOut() {
 	output := t.Chain("output", nft.Filter(nft.Output, ruleset.PriorityRaw))
 	input := t.Chain("input", nft.Filter(nft.Input, ruleset.PriorityFilter))
 	lastInput := t.Chain("last_input", nft.Filter(nft.Input, afterIPVS))
-	forward := t.Chain("forward", nft.Filter(nft.Forward, ruleset.PriorityFilter))
+	forward := t.Chain("forward", nft.Filter(nft.Forward, beforeKubeProxy))
 
 	// These chains receive the packets to any of the tunnels.
 	toNode, through := t.Chain("tunnel_input", nft.Hook{}), t.Chain("tunnel_forward", nft.Hook{})
@@ -30,6 +30,7 @@ func (t *table) layOut() {
 	t.excludeForgedPods(prerouting, forward)
 
 	if t.config.tunnel != (tunnelID{}) {
+		t.untrackRoutedClients(forward)
 		t.passOtherPorts(prerouting, input, forward)
 		if !t.config.trackOutput || len(t.redirectable()) > 0 {
 			t.passOtherPorts(output)
@@ -87,22 +88,29 @@ func (t *table) portsOrProtocols() (all []tunnelID) {
 	return slices.Compact(all)
 }
 
-// passOtherPorts accepts the packets that the later rules of the chains cannot match. It tests the port without the
-// protocol, because the kernel compares two packet bytes without a function call.
+// passOtherPorts accepts the packets that the later rules of the chains cannot match.
 func (t *table) passOtherPorts(chains ...ruleset.Chain) {
-	var others nft.Expr
 	comment := "pass packets to other ports"
-	for _, u := range t.portsOrProtocols() {
-		other := nft.IsNot(nft.Port, portBytes(u.Port)...)
-		if u.Protocol != 0 {
-			comment, other = "pass packets of other protocols", nft.IsNot(nft.Protocol, byte(u.Protocol))
-		}
-		others = append(others, other...)
+	if t.config.tunnel.Protocol != 0 {
+		comment = "pass packets of other protocols"
 	}
 
 	for _, c := range chains {
-		c.Rule(comment, others, nft.Accept())
+		c.Rule(comment, t.otherPorts(), nft.Accept())
 	}
+}
+
+// otherPorts matches packets that belong to no tunnel. It tests the port without the protocol, because the kernel
+// compares two packet bytes without a function call.
+func (t *table) otherPorts() (others nft.Expr) {
+	for _, u := range t.portsOrProtocols() {
+		if u.Protocol != 0 {
+			others = append(others, nft.IsNot(nft.Protocol, byte(u.Protocol))...)
+		} else {
+			others = append(others, nft.IsNot(nft.Port, portBytes(u.Port)...)...)
+		}
+	}
+	return others
 }
 
 // passNodes is the fast path: it accepts packets that other nodes send to this one through an uplink. That skips only

@@ -1,6 +1,8 @@
 package filter
 
 import (
+	"encoding/binary"
+	"net/netip"
 	"slices"
 
 	"github.com/cnikit/cnikit/internal/kernel/nft"
@@ -19,6 +21,51 @@ const dropUntranslated = "drop routed clients that the peer would refuse"
 // outer packet would inherit it and be masqueraded, too.
 const kubeProxyMark = 0x4000
 
+// beforeKubeProxy is the priority of a forward chain that precedes the rules of iptables.
+const beforeKubeProxy = ruleset.PriorityFilter - 10
+
+// stateInvalid is the conntrack state bit NF_CT_STATE_INVALID_BIT.
+const stateInvalid = 1
+
+// untrackRoutedClients keeps kube-proxy from dropping the TCP segments of a client that reaches a remote pod through
+// this node. The replies bypass this node, so conntrack calls all segments after the SYN invalid.
+//
+// The segments become untracked but are not accepted, so the host's firewall still decides. A SYN always stays tracked,
+// and the pod's own node, which sees both directions, judges the rest.
+func (t *table) untrackRoutedClients(forward ruleset.Chain) {
+	if !t.config.hasConntrack || t.config.encrypted { // an encrypted tunnel carries only translated clients
+		return
+	}
+
+	// Every forwarded packet pays for this rule. A packet has only one state, so the test needs no mask.
+	valid := nft.IsNot(nft.State, binary.NativeEndian.AppendUint32(nil, stateInvalid)...)
+	forward.Rule("pass valid packets outside of tunnels", valid, t.otherPorts(), nft.Accept())
+
+	invalid := slices.Concat(nft.Has(nft.State, stateInvalid), nft.LacksSYN())
+	for _, own := range t.config.podCIDRs {
+		family := ruleset.FamilyOf(own.Addr())
+		f := ruleset.Families()[family]
+
+		// An invalid segment is never translated. The pod would answer it with a reset, which can end the real connection.
+		untranslated := []nft.Expr{nil}
+		if t.config.translatedTo != nil {
+			untranslated = []nft.Expr{nft.NotIn(clientsSet+f.Name, f.Source), nft.In(uplinksSet, nft.OutLink)}
+		}
+
+		for _, to := range t.podLookups(family, f.Dest) {
+			routed := slices.Concat(f.Only(), to.matches(), outsideOf(f.Dest, own), t.outsideOfPods(family, f.Source))
+			for _, client := range untranslated {
+				forward.Rule("do not track routed clients of remote "+to.comment, invalid, routed, client, nft.NoTrack())
+			}
+		}
+	}
+}
+
+// outsideOf matches the packets whose address is not in a prefix.
+func outsideOf(address nft.Field, p netip.Prefix) nft.Expr {
+	return nft.IsNot(address.Prefix(p.Bits()), p.Masked().Addr().AsSlice()...)
+}
+
 // translateOthers gives the tunnel address to sources that are not pods, so that the replies return through the tunnel.
 //
 // Without its rules before and after post the outcome is the same: kube-proxy selects the same address, and the peer
@@ -33,8 +80,7 @@ func (t *table) translateOthers(before, post, after ruleset.Chain) {
 
 		// Neither the match nor the translation depends on the device, so connections survive a change of the tunnel.
 		// The kernel ends a masqueraded connection when its interface changes.
-		remote := slices.Concat(nft.IsNot(f.Dest.Prefix(own.Bits()), own.Addr().AsSlice()...),
-			nft.NotIn(uplinksSet, nft.OutLink))
+		remote := slices.Concat(outsideOf(f.Dest, own), nft.NotIn(uplinksSet, nft.OutLink))
 		for _, to := range t.podLookups(family, f.Dest) {
 			entering := slices.Concat(f.Only(), to.matches(), remote)
 			snat := nft.SNAT(f.Proto, own.Addr())

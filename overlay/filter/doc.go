@@ -19,6 +19,9 @@
 //   - With [Config].TranslateSources or an encrypted tunnel, connections that enter the tunnel and don't come from pods
 //     get the tunnel's address, so that their replies return through it. Otherwise only those from the node's address
 //     do, on a node whose uplink has a strict rp_filter, which would drop the replies.
+//   - Invalid TCP segments without SYN become untracked if they go from an untranslated client to a pod of another
+//     node. The replies bypass this node, and kube-proxy would drop the connection. A backend without a tunnel doesn't
+//     get this rule, because its packets would pay for another hook.
 //   - The node accepts tunnel packets only from the other nodes of the topology: from their public addresses, and
 //     within its own site also from their private ones. It accepts them only at the addresses that they send to.
 //   - Pods cannot send tunnel packets, with any source address, except to other pods. Others that the host routes for,

@@ -347,10 +347,10 @@ func (f *Backend) layout() layout {
 		others: f.tunnels.Others(), uplinks: links.names, uplink: links.usual, blocks: *cmp.Or(f.blocks.Load(), &blocks{}),
 		address: self.Underlay, otherAddress: cmp.Or(self.SiteAddress, self.Public), revision: f.host.facts().revision,
 		translatedTo: f.translatedTo(), clients: f.clients(), hasConntrack: f.hasConntrack.Load(),
+		podCIDRs: self.PodCIDRs,
 	}
 
 	if f.config.sealed {
-		l.podCIDRs = self.PodCIDRs
 		l.podRanges, _ = hostnet.SplitPodRanges(f.podRanges, *self) // the backend reports the others
 	}
 	return l

@@ -227,7 +227,7 @@ func TestTheTunnelIsNotTrackedWithoutNeed(t *testing.T) {
 	s.b.stop()
 	s.b.start(filter.Config{Tracking: filter.TrackAlways})
 	s.setNodes(s.a, s.b)
-	require.NotContains(t, s.b.ruleset(), "notrack")
+	require.NotContains(t, s.b.ruleset(), "do not track tunnel packets")
 }
 
 // The node's address is on the loopback, and only a translated one passes the link.

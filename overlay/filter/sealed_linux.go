@@ -101,7 +101,7 @@ func (t *table) excludeClusterIPs(forward ruleset.Chain, family int) {
 
 	remote := nft.NotIn(ownAddressesSet+f.Name, []nft.Field{nft.OriginalDest4, nft.OriginalDest6}[family])
 	for _, own := range ownCIDRs {
-		remote = append(remote, nft.IsNot(f.Source.Prefix(own.Bits()), own.Masked().Addr().AsSlice()...)...)
+		remote = append(remote, outsideOf(f.Source, own)...)
 	}
 
 	for _, own := range ownCIDRs {

@@ -28,10 +28,12 @@ type tableConfig struct {
 	authenticated bool // tunnel verifies its senders, so pods may use its port
 	secondPort    int  // of another authenticated tunnel; 0: none
 
+	podCIDRs []netip.Prefix // of this node
+
 	// sealed means that the packets of other nodes' pods arrive only through an encrypted and authenticated device.
-	sealed              bool
-	podCIDRs, podRanges []netip.Prefix // of this node, and of the cluster
-	keepsSomeSources    bool           // some unicast destinations are exempt from masquerading
+	sealed           bool
+	podRanges        []netip.Prefix // of the cluster
+	keepsSomeSources bool           // some unicast destinations are exempt from masquerading
 
 	hasConntrack bool // the rules may read conntrack entries, which would otherwise turn it on
 
