@@ -51,10 +51,10 @@ func (a *agent) gatedBackend(ctx context.Context) overlay.Backend {
 }
 
 func (a *agent) startMigration(ctx context.Context, n *Node) (Hooks, error) {
-	if !a.migrates() {
+	if a.dry {
 		return Hooks{}, nil
 	}
-	if err := a.migration.Start(ctx); err != nil {
+	if err := a.migration.Start(ctx); err != nil || !a.migrates() {
 		return Hooks{}, err
 	}
 

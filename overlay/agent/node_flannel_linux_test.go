@@ -196,3 +196,64 @@ func TestFlannelIsRefused(t *testing.T) {
 		assert.NoFileExists(t, h.conflist())
 	}
 }
+
+func TestANewNodeWithFlannelNeedsAStep(t *testing.T) {
+	t.Parallel()
+	const device = "ip link add flannel.1 type vxlan id 1 dstport 8472"
+	for name, c := range map[string]struct{ conflist, command, migration string }{
+		"kube-flannel":       {flannelConflist, device, "from-flannel.yaml"},
+		"leftover conflist":  {flannelConflist, "ip link", "from-flannel.yaml"},
+		"k3s":                {"{}", device, "drain"},
+		"k3s with WireGuard": {"{}", "ip link add flannel-wg type veth", "drain"},
+		"k3s with host-gw":   {"{}", "nft add table ip flannel-ipv4", "drain"},
+	} {
+		t.Run(name, func(t *testing.T) {
+			t.Parallel()
+			h := newHost(t, nodeA())
+			h.putFlannel(t, c.conflist)
+			h.do(t, c.command)
+			files := func() string { return h.do(t, "find "+h.path()+" "+h.run+" -type f -not -name *.log") }
+			before, filesBefore := h.state(t), files()
+
+			h.start(t)
+			var exit *exec.ExitError
+			require.ErrorAs(t, h.agent.Wait(), &exit)
+			assert.Regexp(t, c.migration+".*flannel=remove", h.log())
+			assert.Empty(t, before.Diff(h.state(t)))
+			assert.Equal(t, filesBefore, files())
+			h.check(t, exitFindings, h.fileFlags()...).require(t, "fail", "flannel", finding{Code: codes.FlannelPresent})
+
+			h.startReady(t, "-flannel=remove", "-port=8472")
+			h.awaitFlannelCheck(t, "is gone")
+		})
+	}
+}
+
+func TestAConfiguredNodeRunsBesideFlannel(t *testing.T) {
+	t.Parallel()
+	h := newHost(t, nodeA(), nodeB())
+	h.startReady(t)
+	requireAdvice := func() {
+		t.Helper()
+		h.awaitFinding(t, finding{Code: codes.FlannelPresent, Text: []string{"flannel.1", "drain", "flannel=remove"}})
+		assert.NotContains(t, h.log(), "delete it")
+	}
+	restartWithout := func(command string) {
+		h.stop(t)
+		h.do(t, command, "rm "+h.statusFile())
+		h.start(t)
+	}
+
+	h.do(t, "ip link add flannel.1 up type vxlan id 1 dstport 8472",
+		"ip route add 10.244.2.0/24 via 10.244.2.0 dev flannel.1 onlink")
+	requireAdvice()
+
+	restartWithout("ip link del cnikit.5000") // as after a reboot
+	requireAdvice()
+
+	restartWithout("rm " + h.conflist())
+	requireAdvice()
+
+	h.do(t, "ip link del flannel.1")
+	h.awaitNoFinding(t, finding{Code: codes.FlannelPresent})
+}

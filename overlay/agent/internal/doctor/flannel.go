@@ -72,24 +72,16 @@ func (d *Doctor) Migration(ctx context.Context) {
 	}
 }
 
-// reportUnplanned reports flannel on a node without -flannel. That is a fault as soon as its routes divert packets.
+// reportUnplanned reports flannel on a node without -flannel. That is a fault if its routes divert packets, or if it
+// keeps the agent from starting.
 func (d *Doctor) reportUnplanned() {
 	s := d.observed
 	if !s.Found() {
 		return
 	}
 
-	advice := "is on this node (" + s.String() + "); do not remove it node by node; " +
-		"next: deploy with the preset from-flannel.yaml, which sets flannel=beside; see " + flannel.Page
-	if err := d.Flannel.Unsupported(s.State); err != nil {
-		advice = err.Error()
-	} else if s.Conflist == nil {
-		advice = "has left behind " + s.String() + "; set flannel=remove if flanneld is gone from all nodes; " +
-			"see " + flannel.Page
-	}
-
-	found := reconcile.Finding{Code: codes.FlannelPresent, Message: advice}
-	if s.Leading > 0 {
+	found := d.Flannel.Unplanned(s.State)
+	if s.Leading > 0 || d.Flannel.Obstacles(s.State) != nil {
 		d.Fail("flannel", found)
 	} else {
 		d.Note("flannel", found)

@@ -20,6 +20,7 @@ import (
 	"github.com/cnikit/cnikit/cni/bridge"
 	"github.com/cnikit/cnikit/cni/netif"
 	"github.com/cnikit/cnikit/internal/advice"
+	"github.com/cnikit/cnikit/internal/codes"
 	"github.com/cnikit/cnikit/overlay"
 	"github.com/cnikit/cnikit/overlay/agent/internal/conflist"
 	"github.com/cnikit/cnikit/overlay/agent/internal/host"
@@ -30,7 +31,7 @@ import (
 // Page is the URL of the migration guide, for messages.
 const Page = advice.RepoURL + "docs/run/migrate-from-flannel.md"
 
-// A Step is the value of the flag -flannel. With the zero value the agent leaves flannel alone.
+// A Step is the value of the flag -flannel. With the zero value the agent never changes flannel.
 type Step string
 
 // These are the steps, in their order.
@@ -82,8 +83,9 @@ type State struct {
 	Strict []string // links of its direct routes that have a strict reverse path filter
 
 	settings
-	bridge  netif.Link
-	leading map[netip.Prefix]bool
+	bridge       netif.Link
+	leading      map[netip.Prefix]bool
+	hasOwnDevice bool
 }
 
 // Found reports whether any part of flannel, other than its pods, is on the node.
@@ -121,6 +123,7 @@ func (c Config) Observe(ctx context.Context, t overlay.Topology) (State, error) 
 func (c Config) readLinks(ctx context.Context) (s State, _ error) {
 	links, err := host.Snapshot(ctx)
 	s.bridge, _ = host.Named(links, c.Files.Bridge)
+	_, s.hasOwnDevice = host.Named(links, c.Files.Device)
 
 	device := regexp.MustCompile(`^flannel(\.\d+|-v6\.\d+|\d+|-wg|-wg-v6|\.ipip)$`)
 	for _, link := range links {
@@ -172,10 +175,38 @@ func (c Config) Unsupported(s State) error {
 	return nil
 }
 
+// Unplanned returns the finding for a node that has parts of flannel, although the agent has no step. None of these
+// parts shows whether flanneld runs, so the fix covers both cases.
+func (c Config) Unplanned(s State) reconcile.Finding {
+	migrate := "deploy with the preset from-flannel.yaml, which sets flannel=beside"
+	if s.Conflist == nil || c.Unsupported(s) != nil {
+		migrate = "drain the nodes, as k3s, Canal and backends other than vxlan and host-gw require"
+	}
+
+	return reconcile.Finding{
+		Code: codes.FlannelPresent, Subject: pluginType,
+		Message: fmt.Sprintf("flannel is on this node (%v), and -flannel is not set", s),
+		Fix: fmt.Sprintf("if it still runs, migrate instead of removing it node by node: %s; "+
+			"if it is gone from all nodes, set flannel=remove; see %s", migrate, Page),
+	}
+}
+
+// isConfigured reports whether an agent has set this node up. The conflist outlasts a reboot, and the device a deleted
+// conflist.
+func (c Config) isConfigured(s State) bool {
+	replacesFlannels := s.Conflist != nil && s.Conflist.Path == c.Files.Path()
+	hasConflist := c.Files.Own() != nil && !replacesFlannels
+	return hasConflist || s.hasOwnDevice
+}
+
 // Obstacles returns the reasons why the agent must not start with this step, joined.
 func (c Config) Obstacles(s State) error {
 	switch c.Step {
 	case "":
+		// Two networks would compete for the same Pod CIDRs. But stopping would not help a node that has our pods.
+		if s.Found() && !c.isConfigured(s) {
+			return c.Unplanned(s)
+		}
 		return nil
 	case Remove:
 		return c.lostSettings(s)

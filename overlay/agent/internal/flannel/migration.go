@@ -36,7 +36,8 @@ func NewMigration(c Config, faults *status.Faults) *Migration {
 	return &Migration{config: c, faults: faults, stale: make(chan struct{}, 1)}
 }
 
-// Start refuses a step that would cut off running pods. It does not change the node.
+// Start refuses a step that would cut off running pods, and a first start beside flannel without a step. It does not
+// change the node.
 func (m *Migration) Start(ctx context.Context) error {
 	state, err := m.observe(ctx, overlay.Topology{})
 	if err != nil {
@@ -132,9 +133,21 @@ func (m *Migration) keepStep(ctx context.Context, topology func() overlay.Topolo
 	}
 }
 
-// DropExpected removes the warnings about flannel's routes, as long as flannel is on the node.
-func (m *Migration) DropExpected(found reconcile.Findings) reconcile.Findings {
-	return slices.DeleteFunc(found, func(f reconcile.Finding) bool {
-		return m.migrating.Load() && hostnet.DuplicateRoute(f).IsValid()
-	})
+// Explain rewrites the backend's warnings about flannel's routes, whose own fix is to delete them. With a step they are
+// expected as long as flannel is on the node. Without one, a single finding names the migration.
+func (m *Migration) Explain(ctx context.Context, found reconcile.Findings, topology func() overlay.Topology,
+) reconcile.Findings {
+	isDuplicate := func(f reconcile.Finding) bool { return hostnet.DuplicateRoute(f).IsValid() }
+	if m.config.Step != "" {
+		return slices.DeleteFunc(found, func(f reconcile.Finding) bool { return m.migrating.Load() && isDuplicate(f) })
+	}
+	if !slices.ContainsFunc(found, isDuplicate) {
+		return found
+	}
+
+	state, _ := m.config.Observe(ctx, topology()) // the warnings stay if their routes cannot be read
+	if !slices.ContainsFunc(found, state.Explains) {
+		return found
+	}
+	return append(slices.DeleteFunc(found, state.Explains), m.config.Unplanned(state))
 }
