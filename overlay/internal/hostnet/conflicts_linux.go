@@ -3,16 +3,13 @@ package hostnet
 import (
 	"cmp"
 	"fmt"
-	"net"
 	"net/netip"
 	"slices"
 	"sync"
 
-	"github.com/vishvananda/netlink"
 	"golang.org/x/sys/unix"
 
 	"github.com/cnikit/cnikit/internal/codes"
-	"github.com/cnikit/cnikit/internal/inet"
 	"github.com/cnikit/cnikit/internal/kernel/nl"
 	"github.com/cnikit/cnikit/reconcile"
 )
@@ -33,13 +30,18 @@ func (p *PodIndex) TakesLocal(r *nl.Route, underlay int) bool {
 		return false
 	}
 
-	away := r.Type != unix.RTN_UNICAST || r.Gateway.IsValid() || r.Link == underlay
+	away := leadsAway(r, underlay)
 	if r.Dst != cidr {
 		return away || !r.Dst.IsSingleIP()
 	}
 
 	wins := r.Metric == 0 || (cidr.Addr().Is6() && r.Metric < subnetMetric)
 	return away && wins && r.Protocol != unix.RTPROT_KERNEL
+}
+
+// leadsAway reports whether a route cannot end at a pod of this node.
+func leadsAway(r *nl.Route, underlay int) bool {
+	return r.Type != unix.RTN_UNICAST || r.Gateway.IsValid() || r.Link == underlay
 }
 
 // A conflict is a foreign route that takes packets for pods. It stands for all such routes with its link and table,
@@ -49,6 +51,7 @@ type conflict struct {
 	more  int          // number of further routes
 	cidr  netip.Prefix // a Pod CIDR that loses packets
 	rule  int          // priority of the rule that selects the route's table, unless that is the main table
+	from  netip.Addr   // the node's address, if the route takes its packets for the node's own pods
 }
 
 func addConflict(all []conflict, c conflict) []conflict {
@@ -69,7 +72,7 @@ func (c conflict) finding(conn Reader, pods *PodIndex) reconcile.Finding {
 	case c.route.Table != unix.RT_TABLE_MAIN:
 		code = codes.PolicyRoute
 		fix = fmt.Sprintf("add a routing rule that looks up the main table first for the cluster's whole pod range; "+
-			`for that node alone, run "ip rule add to %v lookup main priority %d"`, c.cidr, max(c.rule-1, 1))
+			"for that node alone, run %q", c.exemption())
 	case c.route.Dst == c.cidr && c.route.Gateway.IsValid():
 		code = codes.DuplicateRoute
 	}
@@ -79,12 +82,34 @@ func (c conflict) finding(conn Reader, pods *PodIndex) reconcile.Finding {
 		route += fmt.Sprintf(" and %d more like it", c.more)
 	}
 
+	if c.from.IsValid() { // the host needs the route, so deleting it is no fix
+		return reconcile.Finding{
+			Code: code, Subject: c.route.Dst.String(),
+			Message: fmt.Sprintf("route %s: the routing rule with priority %d selects it for packets from %v to %v, "+
+				"so this node's pods cannot connect to that address", route, c.rule, c.from, c.cidr),
+			Fix: fmt.Sprintf("run %q, and add the same to the host's network configuration", c.exemption()),
+		}
+	}
+
 	return reconcile.Finding{
 		Code: code, Subject: c.route.Dst.String(),
 		Message: fmt.Sprintf("route %s: belongs to another program, and overrides our route to %v, the pods of node %q",
 			route, c.cidr, pods.Owner(c.cidr)),
 		Fix: "delete it if it is a leftover, or " + fix,
 	}
+}
+
+// exemption returns the command that keeps the packets for the Pod CIDR out of the route's table.
+func (c conflict) exemption() string {
+	ip := "ip"
+	if c.cidr.Addr().Is6() {
+		ip = "ip -6"
+	}
+
+	if c.rule == 0 { // a new rule cannot precede this one
+		return fmt.Sprintf("%s route add throw %v table %d", ip, c.cidr, c.route.Table)
+	}
+	return fmt.Sprintf("%s rule add to %v lookup main priority %d", ip, c.cidr, c.rule-1)
 }
 
 // describeRoute returns a route in the format of ip-route(8).
@@ -129,7 +154,7 @@ func (c *Conflicts) Update(conn Reader, pods *PodIndex, ofMain []nl.Route, forei
 	}
 	for _, everywhere := range []netip.Addr{netip.IPv4Unspecified(), netip.IPv6Unspecified()} {
 		rules := ruleWalk{conn: conn, pods: pods, foreign: foreign, everywhere: netip.PrefixFrom(everywhere, 0)}
-		all = append(all, rules.conflicts()...)
+		all = append(all, rules.allConflicts()...)
 	}
 
 	var findings reconcile.Findings
@@ -172,81 +197,4 @@ func (c *Conflicts) usesLink(link int) bool {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	return slices.Contains(c.links, link)
-}
-
-// A ruleWalk follows the routing rules of one family up to the main table, which has the backend's routes.
-type ruleWalk struct {
-	conn       Reader
-	pods       *PodIndex
-	foreign    RouteFilter
-	everywhere netip.Prefix   // all addresses of the family
-	settled    []netip.Prefix // destinations that an earlier rule looks up in the main table
-}
-
-// conflicts returns the routes of other tables that take packets for pods of other nodes. Tailscale and policy routing
-// add such routes. Rules for only some packets, such as marked ones, are ignored.
-func (w *ruleWalk) conflicts() (found []conflict) {
-	longest := w.pods.longestPrefix(w.everywhere.Addr())
-	if longest == 0 {
-		return nil
-	}
-
-	rules, err := w.conn.Rules(familyOf(w.everywhere.Addr()))
-	if err != nil {
-		return nil
-	}
-
-	for _, rule := range rules {
-		to := w.selector(rule.Dst)
-		switch {
-		case rule.Table == unix.RT_TABLE_LOCAL || rule.Table == unix.RT_TABLE_UNSPEC || !w.appliesToPods(rule):
-		case rule.Table != unix.RT_TABLE_MAIN:
-			found = append(found, w.inTable(rule)...)
-		case to.Bits() == 0 && !suppresses(rule, longest):
-			return found // the main table answers for all Pod CIDRs, so later rules don't matter
-		default:
-			w.settled = append(w.settled, to)
-		}
-	}
-	return found
-}
-
-// selector converts a rule's "from" or "to" prefix. A missing one matches all addresses.
-func (w *ruleWalk) selector(n *net.IPNet) netip.Prefix { return cmp.Or(inet.Prefix(n), w.everywhere) }
-
-// appliesToPods reports whether a rule matches this node's pod traffic in general, not just certain ports or marks.
-func (w *ruleWalk) appliesToPods(r netlink.Rule) bool {
-	if r.IifName != "" || r.OifName != "" || r.Dport != nil || r.Sport != nil || r.IPProto != 0 || r.UIDRange != nil ||
-		r.Tos != 0 || r.TunID != 0 {
-		return false
-	}
-
-	if r.Invert { // "not fwmark 1" applies to nearly all packets
-		return r.Mark != 0 && r.Src == nil && r.Dst == nil
-	}
-	return r.Mark == 0 && slices.ContainsFunc(w.pods.Self().PodCIDRs, w.selector(r.Src).Overlaps)
-}
-
-// suppresses reports whether a rule ignores routes with a prefix of this length.
-func suppresses(r netlink.Rule, bits int) bool { return r.SuppressPrefixlen >= bits }
-
-// inTable returns the conflicting routes of a rule's table.
-func (w *ruleWalk) inTable(rule netlink.Rule) (found []conflict) {
-	to := w.selector(rule.Dst)
-	err := w.conn.EachRoute(familyOf(to.Addr()), rule.Table, func(r *nl.Route) {
-		if r.Type == unix.RTN_THROW || suppresses(rule, r.Dst.Bits()) || !r.Dst.Overlaps(to) {
-			return
-		}
-
-		cidr := w.pods.lowestIn(r.Dst, func(cidr netip.Prefix) bool {
-			return cidr.Overlaps(to) && !inet.AnyCovers(w.settled, cidr) && w.foreign(r, cidr)
-		})
-		if cidr.IsValid() {
-			found = addConflict(found, conflict{route: *r, cidr: cidr, rule: rule.Priority})
-		}
-	})
-	if err != nil {
-		return nil
-	}
-	return found
 }

@@ -278,6 +278,10 @@ func (s *routeScan) conflicting() []nl.Route {
 
 // foreignInTable is a [RouteFilter]. If the main table has no route to a Pod CIDR, the backend may use another table.
 func (s *routeScan) foreignInTable(r *nl.Route, cidr netip.Prefix) bool {
+	if s.pods.localCIDR(cidr).IsValid() {
+		return r.Link != s.deviceIndex || r.Link == 0
+	}
+
 	_, known := s.own[cidr]
 	return (known || inet.AnyCovers(s.summary, cidr)) && !s.leadsToPeer(r, cidr)
 }
