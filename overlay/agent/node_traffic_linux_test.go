@@ -93,6 +93,14 @@ func limits() []limit {
 			},
 		},
 		{
+			"conntrack has seen only the SYN, and will take the stream for a new connection, which it translates",
+			"configure.md", "can break when translation begins",
+			func(c cell, opened *stage, now stage) bool {
+				oneWay := c.from == fromRouted && c.to == toPod && c.network == "tcp"
+				return oneWay && opened != nil && !opened.translates && now.translates
+			},
+		},
+		{
 			"the kernel translates a connection only at its first packet, and untranslated replies would be unencrypted",
 			"encrypt-traffic.md", "opened before step 1 are reset in step 2",
 			func(c cell, opened *stage, now stage) bool {
