@@ -201,8 +201,9 @@ func unreportedIPs(e *entry, attachments []*policy.Attachment) (addresses []neti
 }
 
 // Run writes until ctx ends, and then returns nil. After a failure it retries, at first after a second and later after
-// 30 to 60 seconds, but not before a Retry-After has passed. It calls onError, unless that is nil, with each failure,
-// and with nil when all is written again. It returns an error only if the configuration cannot be used.
+// 30 to 60 seconds, but not before a Retry-After has passed. Without the permission, it tries each Pod once, and
+// retries only one of them at those intervals. It calls onError, unless that is nil, with each failure, and with nil
+// when all is written again. It returns an error only if the configuration cannot be used.
 func (p *Publisher) Run(ctx context.Context, onError func(error)) error {
 	watcher, err := newWatcher(p.source, podResource(), p.source.entryOf) // only for its client, which rereads the CA
 	if err != nil {
@@ -238,6 +239,10 @@ type writer struct {
 	client    func() *rest.RESTClient
 	attempts  map[types.UID]attempt
 	notBefore time.Time // from Retry-After; delays all requests
+
+	// forbidden is the last retry that was forbidden again, unless a write has succeeded since. The permission is
+	// probably missing, so the retries of all forbidden writes share its back-off.
+	forbidden attempt
 }
 
 // An attempt is the outcome of the last write for one Pod, with its back-off.
@@ -260,31 +265,45 @@ func (w *writer) sendWrites(ctx context.Context, writes []write) (next time.Time
 
 		a := w.attempts[due.pod.objectUID]
 		underway := a.err == nil && a.write == due // already written, but the watch has not shown the result yet
-		if !underway && !time.Now().Before(a.next) {
-			a = w.tryWrite(ctx, due, a.pause)
+		if !underway && !time.Now().Before(w.backOff(a).next) {
+			a = w.tryWrite(ctx, due, a)
 		}
 
 		attempts[due.pod.objectUID] = a
-		if a.err == nil {
-			continue
+		if a.err != nil {
+			failed = append(failed, due.pod.objectUID)
 		}
-		if failed == nil || a.next.Before(next) {
-			next = a.next
-		}
-		failed = append(failed, due.pod.objectUID)
 	}
 
 	w.attempts = attempts
 	if failed == nil {
 		return time.Time{}, nil
 	}
+
+	for _, uid := range failed {
+		if retry := w.backOff(attempts[uid]).next; next.IsZero() || retry.Before(next) {
+			next = retry
+		}
+	}
 	return next, attempts[slices.Min(failed)].err
 }
 
-// tryWrite sends one write. If that fails, it doubles the previous pause and schedules a retry with jitter.
-func (w *writer) tryWrite(ctx context.Context, due write, pause time.Duration) attempt {
+// backOff extends the back-off of a forbidden attempt to the shared one.
+func (w *writer) backOff(a attempt) attempt {
+	if apierrors.IsForbidden(a.err) {
+		a.pause = max(a.pause, w.forbidden.pause)
+		if a.next.Before(w.forbidden.next) {
+			a.next = w.forbidden.next
+		}
+	}
+	return a
+}
+
+// tryWrite sends one write. If that fails, it doubles the last pause and schedules a retry with jitter.
+func (w *writer) tryWrite(ctx context.Context, due write, last attempt) attempt {
 	err := w.patch(ctx, due)
 	if err == nil || isPodGone(err) {
+		w.forbidden = attempt{}
 		return attempt{write: due}
 	}
 
@@ -297,11 +316,15 @@ func (w *writer) tryWrite(ctx context.Context, due write, pause time.Duration) a
 		fix = "add the verb patch on pods/status to the ClusterRole of this user, and check the admission policies for it"
 	}
 
-	pause = min(max(2*pause, firstRetry), lastRetry)
-	return attempt{
+	pause := min(max(2*w.backOff(last).pause, firstRetry), lastRetry)
+	a := attempt{
 		write: due, pause: pause, next: time.Now().Add(pause + rand.N(pause)),
 		err: fmt.Errorf("publish the addresses of pod %s/%s: %w; %s", due.pod.Namespace, due.pod.Name, err, fix),
 	}
+	if apierrors.IsForbidden(last.err) && apierrors.IsForbidden(err) {
+		w.forbidden = a
+	}
+	return a
 }
 
 // isPodGone reports whether a patch has failed because its Pod is deleted. If another Pod has taken the name, the API

@@ -2,6 +2,7 @@ package kube
 
 import (
 	"context"
+	"fmt"
 	"net/http"
 	"net/netip"
 	"sync/atomic"
@@ -174,6 +175,32 @@ func TestPublisherBacksOff(t *testing.T) {
 		c.do(func() { clear(codes) })
 		c.pass(time.Second)
 		require.ElementsMatch(c, []string{"busy: 10.0.0.4", "later: 10.0.0.5"}, c.patches)
+	})
+}
+
+func TestAMissingPermissionCostsOneRequestForEachPod(t *testing.T) {
+	inCluster(t, func(c *cluster) {
+		const pods = 100
+		c.put(apiPolicy("shop", fromPods))
+		c.refusal = func(string) int { return http.StatusForbidden }
+		p := c.publish()
+
+		for i := range pods {
+			name := fmt.Sprint("web", i)
+			c.put(apiPod(name, "a"))
+			p.Attach(attachment(name, fmt.Sprint("10.0.0.", i+2)))
+			c.pass(3 * time.Second)
+		}
+		c.pass(5 * time.Minute)
+		require.ErrorContains(c, p.err, "add the verb patch on pods/status")
+
+		// In ten minutes, there are five early retries, and then one every 30 to 60 seconds.
+		require.InDelta(c, pods+18, len(c.patches), 7)
+
+		c.do(func() { c.refusal, c.patches = func(string) int { return 0 }, nil })
+		c.pass(time.Minute + 5*time.Second)
+		require.NoError(c, p.err)
+		require.Len(c, c.patches, pods)
 	})
 }
 
