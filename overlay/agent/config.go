@@ -84,7 +84,8 @@ type Conflist struct {
 	Name string // -conflist; default 10-NETWORK.conflist
 
 	// Plugin is -plugin: "bridge" for cnikit-bridge, or "ptp" for cnikit-ptp, each with cnikit-ipam and cnikit-portmap.
-	// A template replaces this choice.
+	// A template replaces this choice. Pods of the two cannot reach each other on one node, so a node that already has
+	// the other plugin keeps it, unless the agent runs with -keep-plugin=false or the program lacks that plugin.
 	//
 	// The default, "auto", keeps the node's plugin, and gives a new node bridge. A node that lacks br_netfilter and has
 	// no pods gets ptp instead, even if it had the bridge; with a topology file, it leaves the bridge only if "auto" is

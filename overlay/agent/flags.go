@@ -36,10 +36,6 @@ func (o *options) runFlags(f *cli.Flags) {
 	f.Group(nodesTitle, o.sourceFlags, o.cacheFlag)
 	f.Group(podsTitle, o.nameFlags, o.contentFlags, func(f *flag.FlagSet) {
 		f.Lookup("conflist").Usage += "; replaces an existing file"
-		if o.Conflist.Template == nil {
-			f.BoolVar(&o.keepPlugin, "keep-plugin", false, "keep the plugin that this node's pods or conflist already use, "+
-				"and apply -plugin only to new nodes; bridge and ptp pods on one node cannot reach each other")
-		}
 		f.Var((*cli.Number)(&o.MTU), "mtu", "pod MTU in `bytes` (default: derived from the underlay)")
 	})
 	f.Group(pluginsTitle, o.executablesFlag, func(f *flag.FlagSet) {
@@ -103,6 +99,10 @@ func (o *options) nameFlags(f *flag.FlagSet) {
 
 // contentFlags defines the flags for the rest of the conflist's content.
 func (o *options) contentFlags(f *flag.FlagSet) {
+	if o.Conflist.Template == nil {
+		f.BoolVar(&o.keepPlugin, "keep-plugin", true, "keep the plugin that this node's pods or conflist already use, "+
+			"and apply -plugin only to new nodes; bridge and ptp pods on one node cannot reach each other")
+	}
 	cli.PathVar(f, &o.files.TemplateFile, "conflist-template", "",
 		"template `file` that replaces the default conflist (see package cni/install); read at startup, may be absent")
 	cli.PathVar(f, &o.DataDir, "data-dir", o.DataDir, "`directory` of the IP leases")

@@ -56,6 +56,9 @@ is not this network's conflist, nothing is installed.`,
 			if ignored != nil {
 				o.Log.Warn("a feature is not configured, so its settings may be missing", "error", ignored)
 			}
+			for _, note := range o.choice.Notes(o.files) {
+				o.Log.Info(note.Error())
+			}
 
 			err := o.files.Install(ctx, podCIDRs, o.MTU, o.Log)
 			if errors.Is(err, fs.ErrPermission) {

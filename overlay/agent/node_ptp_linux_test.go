@@ -3,6 +3,7 @@ package agent_test
 import (
 	"net"
 	"net/netip"
+	"slices"
 	"syscall"
 	"testing"
 
@@ -53,8 +54,8 @@ func TestANodeKeepsItsPlugin(t *testing.T) {
 	old.awaitStatus(t, isSettled)
 	earlier := old.runPod(t, "earlier")
 
-	old.restart(t, "-plugin=ptp", "-keep-plugin")
-	c.start(t, "-plugin=ptp", "-keep-plugin")
+	old.restart(t, "-plugin=ptp")
+	c.start(t, "-plugin=ptp")
 
 	require.Contains(t, readText(t, old.conflist()), "cnikit-bridge")
 	require.Contains(t, readText(t, fresh.conflist()), "cnikit-ptp")
@@ -65,7 +66,7 @@ func TestANodeKeepsItsPlugin(t *testing.T) {
 
 func TestRunningPodsDecideThePlugin(t *testing.T) {
 	t.Parallel()
-	for running, flags := range map[string][]string{"ptp": {"-plugin=auto"}, "bridge": {"-plugin=ptp", "-keep-plugin"}} {
+	for running, flags := range map[string][]string{"ptp": {"-plugin=auto"}, "bridge": {"-plugin=ptp"}} {
 		c := newCluster(t, 1).start(t, "-plugin="+running)
 		h := c.hosts[0]
 
@@ -77,10 +78,25 @@ func TestRunningPodsDecideThePlugin(t *testing.T) {
 	}
 }
 
+func TestInstallKeepsThePluginOfTheNode(t *testing.T) {
+	t.Parallel()
+	h := newHost(t)
+	install := func(flags ...string) string {
+		common := []string{"install", "-pod-cidrs=10.244.1.0/24", "-conf-dir", h.path("net.d")}
+		require.NoError(t, h.prepare(t, slices.Concat(common, h.pluginFlags(t), flags)...).Run(), h.log())
+		return readText(t, h.conflist())
+	}
+
+	require.Contains(t, install("-plugin=bridge"), "cnikit-bridge")
+	require.Contains(t, install("-plugin=ptp"), "cnikit-bridge")
+	require.Contains(t, h.log(), "-keep-plugin=false")
+	require.Contains(t, install("-plugin=ptp", "-keep-plugin=false"), "cnikit-ptp")
+}
+
 func TestPodsOfTheFormerPluginAreReported(t *testing.T) {
 	long(t)
 	h := newHost(t, nodeA())
-	flags := h.pluginFlags(t)
+	flags := h.pluginFlags(t, "-keep-plugin=false")
 	h.start(t, append(flags, "-plugin=ptp")...)
 	h.awaitStatus(t, isSettled)
 	old := h.runPod(t, "old")

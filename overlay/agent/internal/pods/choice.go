@@ -47,7 +47,7 @@ func Choose(r Request) Choice {
 	switch {
 	case requested == "auto":
 		choice = r.limitChoice(r.autoPlugin())
-	case r.Keep && canKeep:
+	case r.Keep && canKeep && !r.Files.Lacks(conflist.OtherPlugin(requested)):
 		choice = keptPlugin(requested, presentPlugin(r.Files))
 	}
 
@@ -202,10 +202,15 @@ func (c Choice) Notes(files conflist.Settings) reconcile.Findings {
 	if c.reason == "" || files.Template != nil {
 		return nil
 	}
-	return reconcile.Findings{{
+
+	note := reconcile.Finding{
 		Level: reconcile.Note, Code: codes.PluginChoice, Subject: c.Plugin,
 		Message: fmt.Sprintf("this node uses the plugin %s, because %s", c.Plugin, c.reason),
-	}}
+	}
+	if c.Requested != "auto" {
+		note.Fix = "to switch to " + c.Requested + ", remove the node's pods and pass -keep-plugin=false"
+	}
+	return reconcile.Findings{note}
 }
 
 // NetfilterFindings returns a warning if the pods are on a bridge that kube-proxy and policies cannot see into.

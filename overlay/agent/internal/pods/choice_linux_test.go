@@ -49,3 +49,21 @@ func TestAutoPicksOnlyAPluginOfTheProgram(t *testing.T) {
 		}
 	}
 }
+
+func TestANodeKeepsOnlyAPluginOfTheProgram(t *testing.T) {
+	dir := t.TempDir()
+	const present = `{"cniVersion": "1.1.0", "name": "limits", "plugins": [{"type": "cnikit-bridge", "bridge": "cni0"}]}`
+	require.NoError(t, os.WriteFile(filepath.Join(dir, "10-limits.conflist"), []byte(present), 0o600))
+
+	handler := ptp.Plugin().Handler()
+	for want, plugins := range map[string]cni.Builtin{
+		"bridge": {"mine-ptp": handler, "mine-bridge": handler},
+		"ptp":    {"mine-ptp": handler},
+	} {
+		choice := Choose(Request{Keep: true, Files: conflist.Settings{
+			Program: "mine", Network: "limits", Dir: dir, Name: "10-limits.conflist", Plugin: "ptp",
+			BinDir: t.TempDir(), From: t.TempDir(), Builtin: plugins,
+		}})
+		assert.Equal(t, want, choice.Plugin)
+	}
+}
