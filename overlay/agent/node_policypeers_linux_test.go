@@ -118,3 +118,22 @@ func TestIsolatingAPodBothWaysStopsATwoWayUDPFlow(t *testing.T) {
 		require.Zero(t, exchange())
 	}
 }
+
+func TestAnAgentThatMayNotPublishWarnsAndWorks(t *testing.T) {
+	h := newHost(t)
+	api := newShopAPI(t, h)
+	api.forbid(func(r fakeapi.Request) bool { return r.Verb == "patch" })
+	h.startWithDefaultsOn(t, api, h.pluginFlags(t)...)
+	h.awaitStatus(t, isSettled)
+
+	web, db := h.addAsKubelet(t, "web"), h.addAsKubelet(t, "db")
+	refused := finding{Code: codes.PodIPNotPublished, Text: []string{"patch on pods/status"}}
+	h.awaitFinding(t, refused)
+	h.awaitPage(t, "/readyz/strict")
+	web.reach(t, db.ips[0])
+
+	api.permit()
+	h.addAsKubelet(t, "other")
+	h.awaitNoFinding(t, refused)
+	require.Contains(t, fmt.Sprint(api.Get("pods", "shop/web")), web.ips[0].String())
+}

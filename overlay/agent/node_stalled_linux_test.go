@@ -49,7 +49,7 @@ func newStalledRig(t *testing.T, flags ...string) *gateRig {
 
 func TestPublishedIPsFollowTheSandboxWithoutNotices(t *testing.T) {
 	long(t)
-	r := newStalledRig(t, "-network-policy-publish")
+	r := newStalledRig(t)
 	first := r.add("free/client")
 	r.api.awaitPublished(t, "free/client", first)
 
@@ -65,7 +65,7 @@ func TestPublishedIPsFollowTheSandboxWithoutNotices(t *testing.T) {
 	r.kill(t)
 	third := r.newPod(t, "third").named("free/client")
 	require.NoError(t, third.add(t))
-	r.runWithPolicies("-network-policy-publish")
+	r.runWithPolicies()
 	r.api.awaitPublished(t, "free/client", third)
 
 	second.vanish(t)

@@ -21,8 +21,9 @@
 // which is slow if hundreds of them have hundreds of policies, or rules of their own.
 //
 // The agent needs permission to list and watch pods, namespaces, networkpolicies, clusternetworkpolicies and
-// customresourcedefinitions. It uses the informers of [kube.API] where the program has them. See the guides to
-// [NetworkPolicy] and [ClusterNetworkPolicy].
+// customresourcedefinitions. It also patches pods/status to publish the IPs of starting pods; without that permission
+// it warns, and other nodes wait for the kubelet's report. It uses the informers of [kube.API] where the program has
+// them. See the guides to [NetworkPolicy] and [ClusterNetworkPolicy].
 //
 // [explain command]: https://github.com/cnikit/cnikit/blob/main/docs/run/network-policy.md#explain-a-denial
 // [NetworkPolicy]: https://github.com/cnikit/cnikit/blob/main/docs/run/network-policy.md
@@ -63,7 +64,10 @@ type Options struct {
 	SkipCluster bool // -network-policy-cluster=false: ignore ClusterNetworkPolicies
 
 	Routers []string // -network-policy-routers: namespaces whose pods may send from any address
-	Publish bool     // -network-policy-publish: publish pod IPs early; needs permission to patch pods/status
+
+	// SkipPublish is -network-policy-publish=false: other nodes learn a starting pod's IPs only from the kubelet.
+	// Publish, which asks for the default, overrides it.
+	SkipPublish, Publish bool
 
 	Log      bool         // -network-policy-log: log denied packets; audit mode does so, too
 	LogGroup uint16       // -network-policy-log-group: the nflog group; default 9655
@@ -77,6 +81,8 @@ type Options struct {
 func Feature(cluster *kube.Cluster, o Options) agent.Feature {
 	s := &settings{Options: o, cluster: cluster, on: !o.Disabled, ownNode: !o.SkipOwnNode, clusterPolicies: !o.SkipCluster}
 	s.Routers = slices.Clone(s.Routers) // the flag appends
+	s.Publish = o.Publish || !o.SkipPublish
+
 	return agent.Feature{
 		Name: "policies", Title: "NetworkPolicy",
 		Flags: cli.Yielding(s.define), Configure: s.configure, Start: s.start, Check: s.check, Uninstall: remove,
@@ -108,15 +114,15 @@ func (s *settings) define(f *flag.FlagSet) {
 	f.Var((*namespaces)(&s.Routers), "network-policy-routers",
 		"comma-separated `namespaces` of router pods, which may send from any address and so bypass all policies")
 	f.BoolVar(&s.Publish, "network-policy-publish", s.Publish,
-		"publish a starting pod's IPs before the kubelet does; needs RBAC patch on pods/status")
+		"with -network-policy, publish a starting pod's IPs before the kubelet does; needs RBAC patch on pods/status")
 	s.defineDenials(f)
 }
 
 // configure validates the flags. With policies on, it makes the plugins obey the gate file and, unless all pods are
 // audited, tells the filter which clients are safe to SNAT.
 func (s *settings) configure(c *agent.Config) error {
-	given := s.flags != nil && cli.Given(s.flags, "network-policy")
-	if s.cluster != nil && s.cluster.Disabled && !given {
+	given := func(name string) bool { return s.flags != nil && cli.Given(s.flags, name) }
+	if s.cluster != nil && s.cluster.Disabled && !given("network-policy") {
 		s.on = false // only Kubernetes has policies
 	}
 
@@ -124,7 +130,7 @@ func (s *settings) configure(c *agent.Config) error {
 	case s.on && (s.cluster == nil || s.cluster.Disabled):
 		return errors.New("-network-policy: policies come from the Kubernetes API; " +
 			"use -source kube, or -network-policy=false")
-	case s.Publish && !s.on && !given:
+	case s.Publish && given("network-policy-publish") && !s.on && !given("network-policy"):
 		// An explicit -network-policy=false is no mistake: operators append it to the flags of the manifest.
 		return errors.New("-network-policy-publish: needs -network-policy; set that too, or omit this flag")
 	}
