@@ -110,7 +110,7 @@ func TestProjects(t *testing.T) {
 
 func checkFile(t *testing.T, file, content string) {
 	const leftovers = `pod-sysctl|point-to-point|custom-agent|custom-backend|datapath-extension|extensions/ports|` +
-		`"routed|"cnikit\.io"|run/routed|\b156\b|\b9700\b|<no value>|(name: |/)datapathextension`
+		`"routed|"cnikit\.io"|io/Addresses|run/routed|\b156\b|\b9700\b|<no value>|(name: |/)datapathextension`
 	if !slices.Contains([]string{".mod", ".sum", ".o"}, path.Ext(file)) {
 		assert.Empty(t, regexp.MustCompile(leftovers).FindAllString(file+" "+content, -1), file)
 	}

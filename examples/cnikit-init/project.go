@@ -224,6 +224,7 @@ func (p *project) nameReplacer() *strings.Replacer {
 		pairs = append(pairs, "mark = 156", "mark = "+strconv.Itoa(p.Mark), "9700", strconv.Itoa(p.Port))
 		// The example has a name and a prefix of its own, under which its nodes store leases and annotations.
 		pairs = append(pairs, `"routed"`, "name", "/run/routed", "/run/"+p.Name, `"cnikit.io"`, "name")
+		pairs = append(pairs, "cnikit.io/Addresses", p.Name+"/Addresses")
 	case "extension":
 		pairs = append(pairs, "/extensions/ports/", "/extensions/"+p.Name+"/")
 		pairs = append(pairs, "datapathextension", strings.ReplaceAll(p.Name, "-", "")) // Cilium allows no hyphen

@@ -1,7 +1,58 @@
 # Runs the network on every Linux node. The Nodes need Pod CIDRs, and must all be on one link.
+#
+# The admission policy needs Kubernetes 1.30. On an older cluster, remove it, its binding and the rule for pods/status,
+# and add -network-policy-publish=false to the agent's args.
 apiVersion: v1
 kind: ServiceAccount
 metadata: {name: custom-agent, namespace: kube-system}
+---
+# Agents publish the IPs of starting pods in a Pod condition. This policy allows them no other write to a Pod.
+apiVersion: admissionregistration.k8s.io/v1
+kind: ValidatingAdmissionPolicy
+metadata: {name: custom-agent}
+spec:
+  failurePolicy: Fail
+  matchConstraints:
+    resourceRules:
+      - {apiGroups: [""], apiVersions: ["*"], operations: [UPDATE], resources: [pods/status]}
+  matchConditions:
+    # In case the ServiceAccount is renamed, the policy also knows an agent by a verb that its ClusterRole grants along
+    # with the write. The last check exempts accounts that have every verb.
+    - name: account
+      expression: >-
+        request.userInfo.username == 'system:serviceaccount:kube-system:custom-agent' ||
+        request.userInfo.username.startsWith('system:serviceaccount:') &&
+        authorizer.group('').resource('pods').subresource('status').check('custom-agent-confined').allowed() &&
+        !authorizer.group('').resource('pods').subresource('status').check('custom-agent-never-granted').allowed()
+  variables:
+    - name: condition # it begins with the prefix in main.go
+      expression: "'cnikit.io/Addresses'"
+    - name: nodes # the token of a pod names its node
+      expression: request.userInfo.?extra[?'authentication.kubernetes.io/node-name'].orValue([])
+    - name: after
+      expression: dyn(object)
+    - name: before
+      expression: dyn(oldObject)
+  validations:
+    - expression: oldObject.spec.?nodeName.orValue('') in variables.nodes
+      reason: Forbidden
+      message: an agent may change only the Pods of the node that its token names
+    - expression: >-
+        variables.after.metadata.all(k, k == 'managedFields' ||
+        k in variables.before.metadata && variables.after.metadata[k] == variables.before.metadata[k]) &&
+        variables.before.metadata.all(k, k == 'managedFields' || k in variables.after.metadata) &&
+        variables.after.status.all(k, k == 'conditions' ||
+        k in variables.before.status && variables.after.status[k] == variables.before.status[k]) &&
+        variables.before.status.all(k, k == 'conditions' || k in variables.after.status) &&
+        object.status.?conditions.orValue([]).filter(c, c.type != variables.condition) ==
+        oldObject.status.?conditions.orValue([]).filter(c, c.type != variables.condition)
+      reason: Forbidden
+      message: an agent may change only the condition with the pod's IPs
+---
+apiVersion: admissionregistration.k8s.io/v1
+kind: ValidatingAdmissionPolicyBinding
+metadata: {name: custom-agent}
+spec: {policyName: custom-agent, validationActions: [Deny]}
 ---
 apiVersion: rbac.authorization.k8s.io/v1
 kind: ClusterRole
@@ -9,6 +60,7 @@ metadata: {name: custom-agent}
 rules: # "custom-agent help run" names the flags that need more
   - {apiGroups: [""], resources: [nodes], verbs: [get, list, watch]}
   - {apiGroups: [""], resources: [pods, namespaces], verbs: [list, watch]}
+  - {apiGroups: [""], resources: [pods/status], verbs: [patch, custom-agent-confined]} # see the admission policy
   - {apiGroups: [networking.k8s.io], resources: [networkpolicies], verbs: [list, watch]}
   - {apiGroups: [policy.networking.k8s.io], resources: [clusternetworkpolicies], verbs: [list, watch]}
   - {apiGroups: [apiextensions.k8s.io], resources: [customresourcedefinitions], verbs: [list, watch]}

@@ -71,6 +71,22 @@ spec: {podSelector: {}, policyTypes: [Ingress]}`)
 	require.Error(t, err, "without the agent, the pod would be unprotected")
 }
 
+// The API never has the client's IP from a kubelet, as while its postStart hook runs.
+func TestAPolicyAdmitsAStartingPodOfAnotherNode(t *testing.T) {
+	_, one, two := deploy(t, `
+{apiVersion: v1, kind: Namespace, metadata: {name: shop}}
+---
+{apiVersion: v1, kind: Pod, metadata: {name: web, namespace: shop, labels: {app: web}}, spec: {nodeName: node1}}
+---
+{apiVersion: v1, kind: Pod, metadata: {name: db, namespace: shop}, spec: {nodeName: node2}}
+---
+apiVersion: networking.k8s.io/v1
+kind: NetworkPolicy
+metadata: {name: from-web, namespace: shop}
+spec: {podSelector: {}, ingress: [{from: [{podSelector: {matchLabels: {app: web}}}]}]}`)
+	one.AddPod("shop/web").Reach(two.AddPod("shop/db"))
+}
+
 func TestAHostPortLeadsToItsPod(t *testing.T) {
 	cnitest.Need(t, "nft_fib")
 	_, one, two := deploy(t, "")

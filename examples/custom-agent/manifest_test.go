@@ -1,6 +1,7 @@
 package main
 
 import (
+	"os"
 	"os/exec"
 	"testing"
 
@@ -19,6 +20,12 @@ func TestTheManifestHasTheNamesThatTheMakefileUses(t *testing.T) {
 	assert.Equal(t, name, agents.Labels["app.kubernetes.io/name"])
 	assert.Equal(t, name, agents.Spec.Template.Labels["app.kubernetes.io/name"])
 	assert.Equal(t, "localhost/"+name+":dev", agents.Spec.Template.Spec.Containers[0].Image)
+}
+
+func TestTheAdmissionPolicyAllowsTheConditionOfTheAgent(t *testing.T) {
+	manifest, err := os.ReadFile(name + ".yaml")
+	require.NoError(t, err)
+	assert.Contains(t, string(manifest), "'"+prefix+"/Addresses'")
 }
 
 func TestTheAgentKnowsItsFlagsAndItsLabel(t *testing.T) {

@@ -74,7 +74,8 @@ func TestRBAC(t *testing.T) {
 	assert.True(t, allows("", "", nodes))
 	assert.True(t, allows("[nodes]", `["*"]`, nodes))
 	for from, to := range map[string]string{
-		"[nodes]": "[node]", `[""]`: "[core]", "get, list": "get", "verbs:": "resourceNames: [a], verbs:",
+		"[nodes]": "[node]", "get, list": "get", "verbs:": "resourceNames: [a], verbs:",
+		`[""], resources`:    "[core], resources",
 		"ClusterRoleBinding": "RoleBinding", "kind: ClusterRole,": "kind: Role,", "Role, name: c": "Role, name: x",
 		"Account, name: custom-agent, namespace: kube-system": "Account, name: custom-agent",
 	} {
