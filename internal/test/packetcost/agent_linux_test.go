@@ -29,7 +29,7 @@ const (
 func chartFlags() []string {
 	return []string{
 		"-source=kube", "-network-policy", "-network-policy-own-node", "-network-policy-cluster", "-accept-forward",
-		"-plugin=auto", "-network-policy-publish",
+		"-plugin=auto", "-keep-plugin", "-network-policy-publish",
 	}
 }
 

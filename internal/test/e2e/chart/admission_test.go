@@ -3,6 +3,9 @@ package chart
 import (
 	"errors"
 	"fmt"
+	"os"
+	"os/exec"
+	"path/filepath"
 	"strings"
 
 	"github.com/stretchr/testify/require"
@@ -67,36 +70,96 @@ func (s tools) awaitRefusal(message string, write func() error) {
 	})
 }
 
-// testAdmission installs with kustomize into another namespace, where the policies must hold as well.
-func (s tools) testAdmission() {
-	const namespace = "network"
-	_, err := s.core.Namespaces().Create(s.Context(),
-		&corev1.Namespace{ObjectMeta: metav1.ObjectMeta{Name: namespace}}, metav1.CreateOptions{})
-	require.NoError(s, err)
-	manifest := s.kustomize(namespace, s.components()...)
-	s.kubectl(manifest, "apply", "-f", "-")
-	ownPod, farPod := s.createPod(namespace, "cnikit", "own"), s.createPod(namespace, "cnikit", "far")
-	defer func() { // they count as running agents, for which a later cleanup would wait
-		now := *metav1.NewDeleteOptions(0)
-		require.NoError(s, s.core.Pods(namespace).DeleteCollection(s.Context(), now, metav1.ListOptions{}))
-	}()
-	agent, unbound := s.as(s.token(namespace, "cnikit", ownPod)), s.as(s.token(namespace, "cnikit", nil))
+// testAdmission installs with kustomize into a namespace and under other names, where the policies must hold as well.
+func (s tools) testAdmission(namespace, prefix, suffix string) {
+	s.apply("apiVersion: v1\nkind: Namespace\nmetadata: {name: " + namespace + "}")
+	fields := fmt.Sprintf("namespace: %s\nnamePrefix: %q\nnameSuffix: %q", namespace, prefix, suffix)
+	s.kubectl(s.kustomize(fields, s.components()...), "apply", "-f", "-")
+	defer s.reset()
+
+	account := prefix + "cnikit" + suffix
+	ownPod := s.createPod(namespace, account, "own")
+	defer s.deletePods(namespace)
+	agent, unbound := s.as(s.token(namespace, account, ownPod)), s.as(s.token(namespace, account, nil))
 
 	s.run("Nodes", func(s tools) { s.testNodes(agent, unbound) })
 	s.run("Events", func(s tools) { s.testEvents(agent, unbound) })
 	s.run("extensions", func(s tools) { s.testExtensions(agent, unbound) })
-	s.run("Pods", func(s tools) { // package agent has the cases of this policy
-		publish := func(pod *corev1.Pod) error {
-			_, err := agent.Pods(namespace).Patch(s.Context(), pod.Name, types.StrategicMergePatchType,
-				[]byte(publishedAddresses), metav1.PatchOptions{}, "status")
-			return err
-		}
-		s.awaitRefusal("only the Pods of the node", func() error { return publish(farPod) })
-		require.NoError(s, publish(ownPod))
-	})
-
-	s.reset()
+	s.run("Pods", func(s tools) { s.testPods(ownPod, "cnikit.io") })
 }
+
+// testGeneratedAdmission applies the manifest of a new project, as it is and with a renamed ServiceAccount.
+func (s tools) testGeneratedAdmission() {
+	dir := filepath.Join(s.TempDir(), "mynet")
+	s.output(exec.CommandContext(s.Context(), "go", "run", "-C", s.root, "./examples/cnikit-init",
+		"network", "example.com/mynet", dir))
+	manifest, err := os.ReadFile(filepath.Join(dir, "mynet.yaml"))
+	require.NoError(s, err)
+
+	for _, account := range []string{"mynet", "renamed"} {
+		s.run(account, func(s tools) {
+			renamed := strings.ReplaceAll(string(manifest), "name: mynet, namespace:", "name: "+account+", namespace:")
+			s.kubectl(renamed, "apply", "-f", "-")
+			defer s.kubectl(renamed, "delete", "-f", "-")
+			defer s.deletePods(system)
+
+			s.testPods(s.createPod(system, account, "own"), "mynet")
+		})
+	}
+}
+
+// deletePods deletes pods that would count as running agents, for which a later cleanup would wait.
+func (s tools) deletePods(namespace string) {
+	now := *metav1.NewDeleteOptions(0)
+	require.NoError(s, s.core.Pods(namespace).DeleteCollection(s.Context(), now, metav1.ListOptions{}))
+}
+
+// testPods writes with the token of an agent's pod, whose network has a prefix. Package agent has more cases.
+func (s tools) testPods(own *corev1.Pod, prefix string) {
+	namespace, account := own.Namespace, own.Spec.ServiceAccountName
+	agent, far := s.as(s.token(namespace, account, own)), s.createPod(namespace, account, "far")
+	write := func(client typed.CoreV1Interface, pod *corev1.Pod, patch string) error {
+		_, err := client.Pods(namespace).Patch(s.Context(), pod.Name, types.StrategicMergePatchType,
+			[]byte(patch), metav1.PatchOptions{}, "status")
+		return err
+	}
+
+	published := strings.Replace(publishedAddresses, "cnikit.io", prefix, 1)
+	s.awaitRefusal("only the Pods of the node", func() error { return write(agent, far, published) })
+	s.await(func() error { return write(agent, own, published) })
+
+	const ready = `{"status":{"conditions":[{"type":"Ready","status":"True"}]}}`
+	for _, patch := range []string{
+		ready, `{"metadata":{"labels":{"role":"admin"}}}`, `{"status":{"podIP":"10.0.0.9","podIPs":[{"ip":"10.0.0.9"}]}}`,
+	} {
+		require.ErrorContains(s, write(agent, own, patch), "may change only the condition", patch)
+	}
+
+	// The policy must not apply to other accounts, whether they have only this verb or all of them.
+	for name, verb := range map[string]string{"controller": "patch", "administrator": "*"} {
+		objects := fmt.Sprintf(otherAccount, name, namespace, verb)
+		s.apply(objects)
+		other := s.as(s.token(namespace, name, nil))
+		s.await(func() error { return write(other, far, ready) })
+		s.kubectl(objects, "delete", "-f", "-")
+	}
+}
+
+// otherAccount takes a name, a namespace and the account's verb on pods/status.
+const otherAccount = `---
+{apiVersion: v1, kind: ServiceAccount, metadata: {name: %[1]s, namespace: %[2]s}}
+---
+apiVersion: rbac.authorization.k8s.io/v1
+kind: ClusterRole
+metadata: {name: %[1]s}
+rules: [{apiGroups: [""], resources: [pods/status], verbs: [%[3]q]}]
+---
+apiVersion: rbac.authorization.k8s.io/v1
+kind: ClusterRoleBinding
+metadata: {name: %[1]s}
+roleRef: {apiGroup: rbac.authorization.k8s.io, kind: ClusterRole, name: %[1]s}
+subjects: [{kind: ServiceAccount, name: %[1]s, namespace: %[2]s}]
+`
 
 const (
 	publishedAddresses = `{"status":{"conditions":[{"type":"cnikit.io/Addresses","status":"True"}]}}`
@@ -113,6 +176,7 @@ func (s tools) patchNode(client typed.CoreV1Interface, node, patch string) error
 
 func (s tools) testNodes(agent, unbound typed.CoreV1Interface) {
 	const otherNode, otherField = "only the Node that its token names", "only its annotations and the condition"
+	require.NoError(s, s.patchNode(s.core, "own", `{"metadata":{"annotations":null}}`))
 	s.awaitRefusal(otherNode, func() error { return s.patchNode(agent, "far", advertisement) })
 	require.ErrorContains(s, s.patchNode(agent, "far", networkReady), otherNode)
 	require.ErrorContains(s, s.patchNode(unbound, "own", advertisement), otherNode)

@@ -40,19 +40,25 @@ func TestManifestsAreGenerated(t *testing.T) {
 func TestComponentsEqualTheirValues(t *testing.T) {
 	t.Parallel()
 	s := newTools(t)
+	s.run("the base", func(s tools) { require.Equal(s, s.template(), s.decode(s.kustomize(""))) })
+	s.run(noPublishing, func(s tools) {
+		want := s.template("--set=policyPublish=false")
+		require.Equal(s, want, s.decode(s.kustomize("", noPublishing)))
+		require.Equal(s, want, s.template("--kube-version=v1.29.9"))
+	})
 	for _, component := range s.components() {
 		s.run(component, func(s tools) {
 			value := regexp.MustCompile(`-.`).ReplaceAllStringFunc(component, func(dashed string) string {
 				return strings.ToUpper(dashed[1:])
 			})
-			require.Equal(s, s.template("--set=policyPublish=false,"+value+"=true"), s.decode(s.kustomize("", component)))
+			require.Equal(s, s.template("--set="+value+"=true"), s.decode(s.kustomize("", component)))
 		})
 	}
 	s.run("all, in another namespace", func(s tools) {
 		rendered := s.output(exec.CommandContext(s.Context(), s.helmPath, "template", "cnikit", s.chart,
 			everyComponent, "--namespace=network"))
 		require.NotContains(s, rendered, "kube-system")
-		moved := s.decode(s.kustomize("network", s.components()...))
+		moved := s.decode(s.kustomize("namespace: network", s.components()...))
 		for key, o := range moved { // kustomize gives these kinds a namespace, which the API server ignores
 			if strings.HasPrefix(key, "ValidatingAdmissionPolicy") || strings.HasPrefix(key, "FlowSchema") {
 				unstructured.RemoveNestedField(o, "metadata", "namespace")
@@ -129,6 +135,7 @@ func TestPublishingIsTheDefaultOnlyWhereItIsConfined(t *testing.T) {
 		all := s.template(strings.Fields(flags)...)
 		args := s.daemonSet(all, "cnikit").Spec.Template.Spec.Containers[0].Args
 		require.Equal(t, want.publishes, slices.Contains(args, "-network-policy-publish"), flags)
+		require.Equal(t, !want.publishes, slices.Contains(args, "-network-policy-publish=false"), flags)
 		require.Equal(t, want.publishes, all["ClusterRoleBinding/cnikit-policy-publish"] != nil, flags)
 		require.Equal(t, want.confined, all["ValidatingAdmissionPolicyBinding/cnikit-policy-publish"] != nil, flags)
 	}
@@ -233,11 +240,11 @@ func TestValues(t *testing.T) {
 	})
 	s.run("plugin", func(s tools) {
 		for values, want := range map[string][]string{
-			"keepPlugin=true":             {"-plugin=auto"},
-			"keepPlugin=false":            {"-plugin=bridge"},
+			"keepPlugin=true":             {"-plugin=auto", "-keep-plugin"},
+			"keepPlugin=false":            {"-plugin=bridge", "-keep-plugin=false"},
 			"plugin=bridge":               {"-plugin=bridge", "-keep-plugin"},
 			"plugin=ptp":                  {"-plugin=ptp", "-keep-plugin"},
-			"plugin=ptp,keepPlugin=false": {"-plugin=ptp"},
+			"plugin=ptp,keepPlugin=false": {"-plugin=ptp", "-keep-plugin=false"},
 		} {
 			args := s.pod(values).Containers[0].Args
 			args = slices.DeleteFunc(args, func(arg string) bool { return !strings.Contains(arg, "-plugin") })

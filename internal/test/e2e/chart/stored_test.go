@@ -44,10 +44,10 @@ func TestStoredValuesKeepTheirMeaning(t *testing.T) {
 		"-bin-dir=/opt/cni/bin -conflist-template=/etc/cnikit/conflist.template "
 
 	for commit, want := range map[string]string{
-		"4992cb1f42": "-accept-forward=false -flowtable -plugin=bridge -keep-plugin",
-		"891295216a": "-accept-forward=false -plugin=auto",
-		"11ec3462ba": "-accept-forward -plugin=auto -network-policy-publish",
-		"7395ffa00e": "-accept-forward -plugin=auto -network-policy-publish",
+		"4992cb1f42": "-accept-forward=false -flowtable -plugin=bridge -keep-plugin -network-policy-publish=false",
+		"891295216a": "-accept-forward=false -plugin=auto -keep-plugin -network-policy-publish=false",
+		"11ec3462ba": "-accept-forward -plugin=auto -keep-plugin -network-policy-publish",
+		"7395ffa00e": "-accept-forward -plugin=auto -keep-plugin -network-policy-publish",
 	} {
 		t.Run(commit, func(t *testing.T) {
 			t.Parallel()

@@ -32,6 +32,9 @@ const (
 	// everyComponent turns on the values of all components.
 	everyComponent = "--set=advertise=true,events=true,extensions=true,gc=true,gcContainerd=true,monitoring=true," +
 		"namespaces=true,nodeCondition=true,policyPublish=true"
+
+	// noPublishing is the only component that turns a value off.
+	noPublishing = "no-policy-publish"
 )
 
 // tools has the programs and directories of a test, and after start an API server.
@@ -122,13 +125,13 @@ func (s tools) kubectl(input string, args ...string) string {
 	return s.output(cmd)
 }
 
-// kustomize renders a user's kustomization of the base with components.
-func (s tools) kustomize(namespace string, components ...string) string {
+// kustomize renders a user's kustomization of the base with components. fields are its other keys, as YAML.
+func (s tools) kustomize(fields string, components ...string) string {
 	s.Helper()
 	dir := s.TempDir()
 	base, err := filepath.Rel(dir, s.deploy)
 	require.NoError(s, err)
-	text := "namespace: " + namespace + "\nresources: [" + base + "]\ncomponents:\n"
+	text := fields + "\nresources: [" + base + "]\ncomponents:\n"
 	for _, c := range components {
 		text += "  - " + filepath.Join(base, "components", c) + "\n"
 	}
@@ -136,12 +139,14 @@ func (s tools) kustomize(namespace string, components ...string) string {
 	return s.output(exec.CommandContext(s.Context(), s.programs().Path("kube/kubectl"), "kustomize", dir))
 }
 
-// components returns the names of all components.
+// components returns the names of all components that turn a value on.
 func (s tools) components() (names []string) {
 	entries, err := os.ReadDir(filepath.Join(s.deploy, "components"))
 	require.NoError(s, err)
 	for _, e := range entries {
-		names = append(names, e.Name())
+		if e.Name() != noPublishing {
+			names = append(names, e.Name())
+		}
 	}
 	require.NotEmpty(s, names)
 	return names

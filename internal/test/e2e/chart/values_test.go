@@ -14,15 +14,15 @@ import (
 func TestTheChartLeavesNoProtectionToTheImage(t *testing.T) {
 	t.Parallel()
 	s := newTools(t)
-	shared := regexp.MustCompile(`^-(network-policy(-own-node|-cluster)?|accept-forward|plugin)(=|$)`)
+	shared := regexp.MustCompile(`^-(network-policy(-own-node|-cluster|-publish)?|accept-forward|(keep-)?plugin)(=|$)`)
 
 	for values, want := range map[string]string{
 		"networkPolicy=true": "-network-policy -network-policy-own-node -network-policy-cluster " +
-			"-accept-forward -plugin=auto",
+			"-accept-forward -plugin=auto -keep-plugin -network-policy-publish",
 		"networkPolicy=false": "-network-policy=false -network-policy-own-node=false -network-policy-cluster=false " +
-			"-accept-forward -plugin=auto",
+			"-accept-forward -plugin=auto -keep-plugin -network-policy-publish=false",
 		"clusterNetworkPolicy=false,acceptForward=false,keepPlugin=false": "-network-policy -network-policy-own-node " +
-			"-network-policy-cluster=false -accept-forward=false -plugin=bridge",
+			"-network-policy-cluster=false -accept-forward=false -plugin=bridge -keep-plugin=false -network-policy-publish",
 	} {
 		args := slices.DeleteFunc(s.pod(values).Containers[0].Args, func(arg string) bool { return !shared.MatchString(arg) })
 		require.Equal(t, want, strings.Join(args, " "), values)

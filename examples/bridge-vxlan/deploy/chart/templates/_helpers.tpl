@@ -138,7 +138,7 @@ metadata:
 rules:
   - apiGroups: [""]
     resources: [{{ index . 3 }}]
-    verbs: [{{ index . 2 }}]
+    verbs: [{{ index . 2 }}, cnikit-confined] # the admission policy applies to accounts that have the second verb
 ---
 {{ include "cnikit.binding" (slice . 0 2) }}
 {{- end }}

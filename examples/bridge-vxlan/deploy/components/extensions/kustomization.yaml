@@ -31,3 +31,7 @@ patches:
       - op: add
         path: /metadata/labels
         value: {app.kubernetes.io/name: cnikit}
+  - target: {kind: ClusterRole, name: cnikit-extension-host} # the admission policy applies to accounts with this verb
+    patch: |
+      - {op: test, path: /rules/1/verbs, value: [patch]}
+      - {op: add, path: /rules/1/verbs/-, value: cnikit-confined}

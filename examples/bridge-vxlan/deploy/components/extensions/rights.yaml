@@ -14,8 +14,14 @@ spec:
         operations: [UPDATE]
         resources: [datapathextensions/status]
   matchConditions:
-    - name: agent # in any namespace, because kustomize moves the ServiceAccount but does not change this text
-      expression: request.userInfo.username.matches('^system:serviceaccount:[^:]+:cnikit$')
+    # kustomize moves and renames the ServiceAccount, but does not change this text. So the policy also knows an agent
+    # by a verb that its ClusterRole grants along with the write. The last check exempts accounts that have every verb.
+    - name: agent
+      expression: >-
+        request.userInfo.username.matches('^system:serviceaccount:[^:]+:cnikit$') ||
+        request.userInfo.username.startsWith('system:serviceaccount:') &&
+        authorizer.group('cnikit.io').resource('datapathextensions').subresource('status').check('cnikit-confined').allowed() &&
+        !authorizer.group('cnikit.io').resource('datapathextensions').subresource('status').check('cnikit-never-granted').allowed()
   variables:
     - name: nodes # the token of a pod names its node
       expression: request.userInfo.?extra[?'authentication.kubernetes.io/node-name'].orValue([])

@@ -3,6 +3,7 @@ A policy's binding, and the policy up to its variables. The argument is a list o
 and a resource.
 */}}
 {{- define "cnikit.policy" -}}
+{{- $resource := printf "group('%s').resource('%s')" (index . 1) (index . 3 | replace "/" "').subresource('") -}}
 apiVersion: admissionregistration.k8s.io/v1
 kind: ValidatingAdmissionPolicyBinding
 metadata:
@@ -26,8 +27,14 @@ spec:
         operations: [{{ index . 2 }}]
         resources: [{{ index . 3 }}]
   matchConditions:
-    - name: agent # in any namespace, because kustomize moves the ServiceAccount but does not change this text
-      expression: request.userInfo.username.matches('^system:serviceaccount:[^:]+:cnikit$')
+    # kustomize moves and renames the ServiceAccount, but does not change this text. So the policy also knows an agent
+    # by a verb that its ClusterRole grants along with the write. The last check exempts accounts that have every verb.
+    - name: agent
+      expression: >-
+        request.userInfo.username.matches('^system:serviceaccount:[^:]+:cnikit$') ||
+        request.userInfo.username.startsWith('system:serviceaccount:') &&
+        authorizer.{{ $resource }}.check('cnikit-confined').allowed() &&
+        !authorizer.{{ $resource }}.check('cnikit-never-granted').allowed()
   variables:
     - name: nodes # the token of a pod names its node
       expression: request.userInfo.?extra[?'authentication.kubernetes.io/node-name'].orValue([])
