@@ -1,11 +1,9 @@
 package nodeagent
 
 import (
-	"cmp"
 	"flag"
 	"io"
-	"os"
-	"regexp"
+	"strings"
 	"testing"
 
 	"github.com/stretchr/testify/assert"
@@ -14,24 +12,34 @@ import (
 	"github.com/cnikit/cnikit/overlay/agent"
 	"github.com/cnikit/cnikit/overlay/agent/kube"
 	"github.com/cnikit/cnikit/overlay/agent/policies"
+	kubetest "github.com/cnikit/cnikit/overlay/overlaytest/kube"
 )
 
-// sharedFlags returns the flags whose defaults are the same in the chart, the agent and the library.
-func sharedFlags() []string {
-	return []string{"network-policy", "network-policy-own-node", "network-policy-cluster", "accept-forward", "plugin"}
-}
-
-// defaultsOf returns the defaults of the shared flags in a program.
+// defaultsOf returns the defaults of run's flags in a program.
 func defaultsOf(t *testing.T, c agent.Config) map[string]string {
 	var flags *flag.FlagSet
 	c.Features = append(c.Features, agent.Feature{Flags: func(f *flag.FlagSet) { flags = f }})
 	require.Zero(t, agent.Execute(t.Context(), c, []string{"help", "run"}, io.Discard, io.Discard))
 
 	defaults := map[string]string{}
-	for _, name := range sharedFlags() {
-		defaults[name] = flags.Lookup(name).DefValue
-	}
+	flags.VisitAll(func(f *flag.Flag) { defaults[f.Name] = f.DefValue })
 	return defaults
+}
+
+// chartFlags returns every flag that the chart passes to the agent with its default values.
+func chartFlags(t *testing.T) map[string]string {
+	container := kubetest.DaemonSet(t, "../../deploy/cnikit.yaml").Spec.Template.Spec.Containers[0]
+	require.Equal(t, []string{"/bin/cnikit-agent", "run"}, container.Command)
+
+	flags := map[string]string{}
+	for _, arg := range container.Args {
+		name, value, hasValue := strings.Cut(strings.TrimLeft(arg, "-"), "=")
+		if !hasValue {
+			value = "true"
+		}
+		flags[name] = value
+	}
+	return flags
 }
 
 // withPolicies adds the features of the README's agent.
@@ -42,30 +50,56 @@ func withPolicies(c agent.Config, o policies.Options) agent.Config {
 }
 
 func TestTheAgentAndTheLibraryHaveTheDefaultsOfTheChart(t *testing.T) {
-	manifest, err := os.ReadFile("../../deploy/cnikit.yaml") // the chart with its default values
-	require.NoError(t, err)
+	const (
+		source   = "cnikit-agent also runs on hosts without Kubernetes, whose units pass no -source"
+		binDir   = "on a plain host, the plugins belong to whoever installed them"
+		template = "the path is where the chart mounts its ConfigMap; without that file, the conflist is the same"
+	)
 
-	chart := map[string]string{}
-	for _, name := range sharedFlags() {
-		arg := regexp.MustCompile(`(?m)^ +- -` + name + `(?:=(.+))?$`).FindStringSubmatch(string(manifest))
-		require.NotNil(t, arg, "the chart must pass -%s", name)
-		chart[name] = cmp.Or(arg[1], "true")
+	for name, program := range map[string]struct {
+		config      agent.Config
+		differences map[string]string // the reason for each flag whose default is not the chart's
+	}{
+		"cnikit-agent": {
+			config(""),
+			map[string]string{"source": source, "bin-dir": binDir, "conflist-template": template},
+		},
+		"the library": {
+			withPolicies(agent.Config{}, policies.Options{}),
+			map[string]string{"bin-dir": binDir, "conflist-template": template},
+		},
+	} {
+		defaults, chart := defaultsOf(t, program.config), chartFlags(t)
+		for flag, value := range chart {
+			require.Contains(t, defaults, flag, name)
+			if program.differences[flag] == "" {
+				assert.Equal(t, value, defaults[flag], "-%s of %s: share the default, or list the reason", flag, name)
+			}
+		}
+
+		for flag, reason := range program.differences {
+			require.Contains(t, chart, flag, reason)
+			assert.NotEqual(t, chart[flag], defaults[flag], "-%s of %s no longer differs; remove its reason", flag, name)
+		}
 	}
-
-	assert.Equal(t, chart, defaultsOf(t, config("")))
-	assert.Equal(t, chart, defaultsOf(t, withPolicies(agent.Config{}, policies.Options{})))
 }
 
 func TestAProgramCanTurnEachDefaultOff(t *testing.T) {
 	var c agent.Config
 	c.Filter.SkipAcceptForward = true
 	c.Conflist.Plugin = "bridge"
-	c = withPolicies(c, policies.Options{Disabled: true, SkipOwnNode: true, SkipCluster: true})
+	c = withPolicies(c, policies.Options{Disabled: true, SkipOwnNode: true, SkipCluster: true, SkipPublish: true})
 
-	assert.Equal(t, map[string]string{
+	assert.Subset(t, defaultsOf(t, c), map[string]string{
 		"network-policy": "false", "network-policy-own-node": "false", "network-policy-cluster": "false",
-		"accept-forward": "false", "plugin": "bridge",
-	}, defaultsOf(t, c))
+		"network-policy-publish": "false", "accept-forward": "false", "plugin": "bridge",
+	})
+}
+
+func TestAProgramCanAskForPublishing(t *testing.T) {
+	for _, o := range []policies.Options{{Publish: true}, {Publish: true, SkipPublish: true}} {
+		assert.Equal(t, "true", defaultsOf(t, withPolicies(agent.Config{}, o))["network-policy-publish"])
+	}
 }
 
 func TestPoliciesAreOnWithTheKubeSourceOnly(t *testing.T) {
