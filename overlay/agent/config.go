@@ -61,6 +61,8 @@ type Config struct {
 	//     your network leaves those files alone. The first two should have cnikit-ipam built in. A built-in IPAM
 	//     plugin, whatever its name, needs neither a file nor an entry.
 	//   - PROGRAM-notices follows the main plugin, even a template's, if notices are needed and no plugin sends them.
+	//     The first two send them before the pod's link is up, if they have the delegate cnikit-notices built in, as
+	//     those of For do. The agent finds that out by calling their STATUS.
 	//   - Any name that ends in -loopback also becomes the node's loopback, as a copy that can outlive your network.
 	//
 	// A plugin with another name is installed, but runs only if [Conflist].Chain or a template names it.

@@ -1,8 +1,10 @@
 // Package policies is the feature of package agent that enforces Kubernetes NetworkPolicies and
 // ClusterNetworkPolicies from a pod's first packet.
 //
-// Pods of namespaces without policies start without the agent and the API server. All other pods wait until their
-// rules are in force. That needs a plugin that sends notices, as cnikit-bridge and cnikit-ptp do. Behind another
+// It also limits each pod to its own IPs, even while the cluster has no policy; see [Options].Routers.
+//
+// Pods start without the agent and the API server if the agent knows that their namespace has no policies. All other
+// pods wait until their rules are in force. That needs a plugin that sends notices, as cnikit-bridge and cnikit-ptp do. Behind another
 // plugin, chain [github.com/cnikit/cnikit/overlay/policy/guard.Notices]; otherwise the agent warns that new pods are
 // unprotected until the kubelet reports their IPs. Failures are reported as warnings, because the rules in the kernel
 // keep working.

@@ -109,7 +109,7 @@ policyLog: false
 # the whole cluster, policyAuditNamespaces only in some namespaces, such as [shop, staging].
 policyAudit: false
 policyAuditNamespaces: []
-# Once the cluster has any policy, a pod can send only from its own IPs. List the namespaces of pods that route for
+# A pod can send only from its own IPs, even if the cluster has no policy. List the namespaces of pods that route for
 # others, such as VPN gateways: [vpn]. All pods there can spoof any address, and so bypass all policies.
 policyRouters: []
 

@@ -172,7 +172,8 @@ func (s Settings) Explain(err error) error {
 		return err
 	}
 	if s.Plugin != "bridge" {
-		return fmt.Errorf("%w (to replace it, run %s install -replace -plugin=%s)", err, s.Program, s.Plugin)
+		return fmt.Errorf("%w (to replace it, run %s install -replace -plugin=%s -keep-plugin=false)",
+			err, s.Program, s.Plugin)
 	}
 	return fmt.Errorf("%w (to replace it, run %s install -replace)", err, s.Program)
 }
