@@ -1,13 +1,12 @@
 // Package policies is the feature of package agent that enforces Kubernetes NetworkPolicies and
-// ClusterNetworkPolicies from a pod's first packet.
-//
-// It also limits each pod to its own IPs, even while the cluster has no policy; see [Options].Routers.
+// ClusterNetworkPolicies from a pod's first packet. It also limits each pod to its own IPs, even while the cluster has
+// no policy; see [Options].Routers.
 //
 // Pods start without the agent and the API server if the agent knows that their namespace has no policies. All other
-// pods wait until their rules are in force. That needs a plugin that sends notices, as cnikit-bridge and cnikit-ptp do. Behind another
-// plugin, chain [github.com/cnikit/cnikit/overlay/policy/guard.Notices]; otherwise the agent warns that new pods are
-// unprotected until the kubelet reports their IPs. Failures are reported as warnings, because the rules in the kernel
-// keep working.
+// pods wait until their rules are in force. That needs a plugin that sends notices, as cnikit-bridge and cnikit-ptp do.
+// Behind another plugin, chain [github.com/cnikit/cnikit/overlay/policy/guard.Notices]; otherwise the agent warns that
+// new pods are unprotected until the kubelet reports their IPs. Failures are reported as warnings, because the rules in
+// the kernel keep working.
 //
 // A waiting ADD fails after 5 seconds if the agent is down, 6 seconds if the API server is, and 20 seconds if the pod's
 // rules do not reach the kernel. DEL never needs the agent, and STATUS, CHECK and GC need it only with -serve=notices.
