@@ -11,6 +11,11 @@ import (
 
 // Allocator assigns addresses. Implementations are safe for concurrent use, but calls
 // for one owner must not overlap; CNI runtimes ensure this.
+//
+// Several CNI networks may share an allocator, but a runtime's GC lists the attachments of
+// only one. So the calls name their network, and leave the leases of other networks alone.
+// A call with the network "" sees all leases. A lease that was allocated without a network
+// belongs to any, but Retain keeps it while another network has leases too.
 type Allocator interface {
 	// Allocate returns the leases of an owner, one per range set in their order, and
 	// reserves missing leases, which are [Lease.Fresh]. When it fails, it releases only
@@ -24,15 +29,18 @@ type Allocator interface {
 	Undo(ctx context.Context, leases []Lease) error
 	// Release frees every lease of an owner, even outside the current ranges. An owner
 	// without leases is not an error.
-	Release(ctx context.Context, o Owner) error
+	Release(ctx context.Context, network string, o Owner) error
 	// Leases returns the leases of an owner by ascending address. An owner without
 	// leases is not an error.
-	Leases(ctx context.Context, o Owner) ([]Lease, error)
+	Leases(ctx context.Context, network string, o Owner) ([]Lease, error)
 	// Retain frees every lease whose owner is not in valid; an empty list frees all
 	// leases. It continues after an error and returns all errors joined. An Allocate
 	// for an owner that is not in valid must not run at the same time. An allocator that
 	// shares its leases with other nodes frees only the leases of its own node.
-	Retain(ctx context.Context, valid []Owner) error
+	//
+	// If it cannot tell this network's leases from another's, it frees nothing, and the error
+	// matches [errors.ErrUnsupported].
+	Retain(ctx context.Context, network string, valid []Owner) error
 	// Status returns nil when every range set has a free address. An error matches
 	// [ErrExhausted], or comes from the store.
 	Status(ctx context.Context) error
@@ -48,6 +56,8 @@ type Options struct {
 	// Pod is the pod of the attachment, "namespace/name"; empty: unknown. A [Pool] records it as
 	// [Owner].Pod if the owner has a node, and ignores it otherwise.
 	Pod string
+	// Network is the name of the CNI network. It may be empty if no other network shares the leases.
+	Network string
 }
 
 // Owner is the attachment that holds a lease. Node and Pod are empty unless the program sets them,

@@ -26,13 +26,13 @@ func BenchmarkPool(b *testing.B) {
 					if _, err := p.Allocate(ctx, a, ipam.Options{}); err != nil {
 						return err
 					}
-					return p.Release(ctx, a)
+					return p.Release(ctx, "", a)
 				}},
 				{"add again", func(ctx context.Context) error {
 					_, err := p.Allocate(ctx, ipam.Owner{ContainerID: "1", IfName: "eth0"}, ipam.Options{})
 					return err
 				}},
-				{"del unknown", func(ctx context.Context) error { return p.Release(ctx, a) }},
+				{"del unknown", func(ctx context.Context) error { return p.Release(ctx, "", a) }},
 				{"status", p.Status},
 				{"usage", func(ctx context.Context) error { _, err := p.Usage(ctx); return err }},
 			} {
@@ -89,7 +89,7 @@ func benchPool(b *testing.B, leases int, sparse bool) *ipam.Pool {
 		}
 	}
 	for i := 0; sparse && i < 2*(n-leases); i += 2 {
-		if err := p.Release(b.Context(), owner(i)); err != nil {
+		if err := p.Release(b.Context(), "", owner(i)); err != nil {
 			b.Fatal(err)
 		}
 	}

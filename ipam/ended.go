@@ -5,22 +5,10 @@ import (
 	"net/netip"
 )
 
-// endedFinder is the transaction of a store that can prove that a container has ended, as package hostlocal can after a
-// reboot.
-type endedFinder interface {
-	// NextEnded returns the first such reservation from first to last, or the zero Reservation.
-	NextEnded(first, last netip.Addr) (Reservation, error)
-}
-
 // findEnded returns the first reservation in segments whose container has ended, or the zero Reservation.
 func findEnded(tx ReadTx, segments ...segment) (Reservation, error) {
-	finder, ok := tx.(endedFinder)
-	if !ok {
-		return Reservation{}, nil
-	}
-
 	for _, s := range segments {
-		if r, err := finder.NextEnded(s.first, s.last); err != nil || r.Address.IsValid() {
+		if r, err := tx.NextEnded(s.first, s.last); err != nil || r.Address.IsValid() {
 			return r, err
 		}
 	}

@@ -22,7 +22,7 @@ func Example() {
 		return
 	}
 	for _, id := range []string{"web", "db", "web"} {
-		leases, err := pool.Allocate(ctx, ipam.Owner{ContainerID: id, IfName: "eth0"}, ipam.Options{})
+		leases, err := pool.Allocate(ctx, ipam.Owner{ContainerID: id, IfName: "eth0"}, ipam.Options{Network: "pods"})
 		if err != nil {
 			fmt.Println(err)
 			return
@@ -31,7 +31,7 @@ func Example() {
 			fmt.Println(l, "via", l.Gateway)
 		}
 	}
-	fmt.Println("release:", pool.Release(ctx, ipam.Owner{ContainerID: "web", IfName: "eth0"}))
+	fmt.Println("release:", pool.Release(ctx, "pods", ipam.Owner{ContainerID: "web", IfName: "eth0"}))
 	// Output:
 	// 10.1.0.2/29 web/eth0 via 10.1.0.1
 	// fd00:1::2/64 web/eth0 via fd00:1::1
@@ -98,7 +98,7 @@ func ExamplePoolOptions() {
 	web, db := ipam.Owner{ContainerID: "web", IfName: "eth0"}, ipam.Owner{ContainerID: "db", IfName: "eth0"}
 	fmt.Println(pool.Allocate(ctx, web, ipam.Options{}))
 	fmt.Println(pool.Allocate(ctx, web, ipam.Options{}))
-	fmt.Println(pool.Release(ctx, web))
+	fmt.Println(pool.Release(ctx, "", web))
 	fmt.Println(pool.Allocate(ctx, web, ipam.Options{}))
 	_, err = pool.Allocate(ctx, db, ipam.Options{})
 	var full *ipam.ExhaustedError
@@ -147,7 +147,7 @@ func ExamplePoolOptions_node() {
 	_, _ = a.Allocate(ctx, ipam.Owner{ContainerID: "4d1f", IfName: "net1"}, ipam.Options{Pod: "shop/web"})
 	_, _ = b.Allocate(ctx, ipam.Owner{ContainerID: "93ab", IfName: "net1"}, ipam.Options{Pod: "shop/db"})
 	fmt.Print(shared)
-	fmt.Println("GC on a:", a.Retain(ctx, nil))
+	fmt.Println("GC on a:", a.Retain(ctx, "", nil))
 	fmt.Print(shared)
 	// Output:
 	// 10.1.0.1 4d1f/net1 of pod shop/web on node a

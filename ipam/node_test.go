@@ -42,24 +42,24 @@ func TestPoolsKeepToTheirNodes(t *testing.T) {
 	first.Fresh = false
 	assert.Equal(t, first, add(a, web, "other/name"), "the pod does not identify an owner")
 	assert.Equal(t, "10.1.0.2/24 old/eth0", add(a, old, "").String(), "a lease from before the nodes had names")
-	leases, err := a.Leases(ctx, web)
+	leases, err := a.Leases(ctx, "", web)
 	require.NoError(t, err)
 	assert.Equal(t, []ipam.Lease{first}, leases)
 	_, err = b.Allocate(ctx, ipam.Owner{ContainerID: "db", IfName: "eth0"},
 		ipam.Options{Requested: []netip.Addr{first.Address.Addr()}})
 	require.ErrorContains(t, err, "belongs to web/eth0 of pod default/web on node a")
 
-	require.NoError(t, a.Retain(ctx, []ipam.Owner{web}))
-	require.NoError(t, unnamed.Retain(ctx, []ipam.Owner{old}))
-	require.NoError(t, unnamed.Release(ctx, web))
-	require.NoError(t, poolOfNode(t, store, "c").Retain(ctx, nil))
+	require.NoError(t, a.Retain(ctx, "", []ipam.Owner{web}))
+	require.NoError(t, unnamed.Retain(ctx, "", []ipam.Owner{old}))
+	require.NoError(t, unnamed.Release(ctx, "", web))
+	require.NoError(t, poolOfNode(t, store, "c").Retain(ctx, "", nil))
 	require.Equal(t, all, store.String())
 
-	require.NoError(t, a.Release(ctx, web))
-	require.NoError(t, a.Release(ctx, old))
+	require.NoError(t, a.Release(ctx, "", web))
+	require.NoError(t, a.Release(ctx, "", old))
 	assert.Equal(t, "10.1.0.4 web/eth0 on node b\n", store.String())
 	require.NoError(t, a.Undo(ctx, []ipam.Lease{add(a, web, "default/web")}))
-	require.NoError(t, b.Retain(ctx, []ipam.Owner{first.Owner}), "the owner on another node")
+	require.NoError(t, b.Retain(ctx, "", []ipam.Owner{first.Owner}), "the owner on another node")
 	assert.Empty(t, store.String())
 }
 

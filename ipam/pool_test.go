@@ -42,7 +42,7 @@ func TestPoolAllocate(t *testing.T) {
 		p, _ := newPool(t, "10.1.0.0/29") // .2 to .6
 		for _, want := range []string{"2", "3", "4", "5", "6", "2", "3"} {
 			assert.Equal(t, []string{"10.1.0." + want + "/29"}, allocate(t, p, "a"))
-			require.NoError(t, p.Release(ctx, owner("a")))
+			require.NoError(t, p.Release(ctx, "", owner("a")))
 		}
 	})
 
@@ -52,8 +52,8 @@ func TestPoolAllocate(t *testing.T) {
 		leases, err := p.Allocate(ctx, Owner{ContainerID: "a", IfName: "net1"}, Options{})
 		require.NoError(t, err)
 		assert.Equal(t, pfx("10.1.0.3/24"), leases[0].Address)
-		require.NoError(t, p.Release(ctx, owner("a")))
-		left, err := p.Leases(ctx, Owner{ContainerID: "a", IfName: "net1"})
+		require.NoError(t, p.Release(ctx, "", owner("a")))
+		left, err := p.Leases(ctx, "", Owner{ContainerID: "a", IfName: "net1"})
 		require.NoError(t, err)
 		leases[0].Fresh = false
 		assert.Equal(t, leases, left)
@@ -212,33 +212,33 @@ func TestPoolRelease(t *testing.T) {
 		p, m := newPool(t, "10.1.0.0/24", "fd00:1::/64")
 		allocate(t, p, "a")
 		b := allocate(t, p, "b")
-		require.NoError(t, p.Release(ctx, owner("a")))
+		require.NoError(t, p.Release(ctx, "", owner("a")))
 		assert.Len(t, m.state.owners, 2)
 		assert.Equal(t, b, allocate(t, p, "b"))
 	})
 	t.Run("del/idempotent", func(t *testing.T) {
 		p, _ := newPool(t, "10.1.0.0/24")
 		allocate(t, p, "a")
-		require.NoError(t, p.Release(ctx, owner("a")))
-		require.NoError(t, p.Release(ctx, owner("a")))
-		require.NoError(t, p.Release(ctx, owner("never seen")))
+		require.NoError(t, p.Release(ctx, "", owner("a")))
+		require.NoError(t, p.Release(ctx, "", owner("a")))
+		require.NoError(t, p.Release(ctx, "", owner("never seen")))
 	})
 	t.Run("del/unknown writes nothing", func(t *testing.T) {
 		p, err := NewPool(&faulty{Memory: NewMemory(MemoryOptions{}), f: faults{update: 1, err: errors.New("written")}},
 			PoolOptions{})
 		require.NoError(t, err)
-		require.NoError(t, p.Release(ctx, owner("a")))
-		require.NoError(t, p.Retain(ctx, nil))
+		require.NoError(t, p.Release(ctx, "", owner("a")))
+		require.NoError(t, p.Retain(ctx, "", nil))
 	})
 	t.Run("del/ranges have changed since", func(t *testing.T) {
 		p, m := newPool(t, "10.1.0.0/24")
 		allocate(t, p, "a")
 		other, err := NewPool(m, PoolOptions{}, RangeSet{{Subnet: pfx("10.7.0.0/24")}})
 		require.NoError(t, err)
-		leases, err := other.Leases(ctx, owner("a"))
+		leases, err := other.Leases(ctx, "", owner("a"))
 		require.NoError(t, err)
 		assert.Equal(t, []Lease{{Owner: owner("a"), Address: pfx("10.1.0.2/32")}}, leases)
-		require.NoError(t, other.Release(ctx, owner("a")))
+		require.NoError(t, other.Release(ctx, "", owner("a")))
 		assert.Empty(t, m.state.owners)
 	})
 	t.Run("del/goes on after an error", func(t *testing.T) {
@@ -248,13 +248,13 @@ func TestPoolRelease(t *testing.T) {
 		reserve(t, m, "10.1.0.6", owner("a"))
 		p, err := NewPool(&faulty{Memory: m, f: faults{release: 1, err: boom}}, PoolOptions{})
 		require.NoError(t, err)
-		require.ErrorIs(t, p.Release(ctx, owner("a")), boom)
+		require.ErrorIs(t, p.Release(ctx, "", owner("a")), boom)
 		assert.Len(t, m.state.owners, 1)
 	})
 	t.Run("del/empty container ID", func(t *testing.T) {
 		p, m := newPool(t)
 		reserve(t, m, "10.1.0.5", Owner{})
-		require.ErrorIs(t, p.Release(ctx, Owner{}), ErrInvalidOwner)
+		require.ErrorIs(t, p.Release(ctx, "", Owner{}), ErrInvalidOwner)
 		assert.Len(t, m.state.owners, 1)
 	})
 }
@@ -267,10 +267,10 @@ func TestPoolRecordsWithoutInterface(t *testing.T) {
 	t.Run("legacy/released when there is no exact record", func(t *testing.T) {
 		p, m := newPool(t, "10.1.0.0/24")
 		reserve(t, m, "10.1.0.9", old)
-		leases, err := p.Leases(ctx, owner("a"))
+		leases, err := p.Leases(ctx, "", owner("a"))
 		require.NoError(t, err)
 		assert.Len(t, leases, 1)
-		require.NoError(t, p.Release(ctx, owner("a")))
+		require.NoError(t, p.Release(ctx, "", owner("a")))
 		assert.Empty(t, m.state.owners)
 	})
 	t.Run("legacy/left alone when there is one", func(t *testing.T) {
@@ -278,7 +278,7 @@ func TestPoolRecordsWithoutInterface(t *testing.T) {
 		reserve(t, m, "10.1.0.9", old)
 		reserve(t, m, "10.1.0.10", owner("a"))
 		assert.Equal(t, []string{"10.1.0.10/24"}, allocate(t, p, "a"))
-		require.NoError(t, p.Release(ctx, owner("a")))
+		require.NoError(t, p.Release(ctx, "", owner("a")))
 		assert.Equal(t, map[netip.Addr]Owner{addr("10.1.0.9"): old}, m.state.owners)
 	})
 	t.Run("legacy/not given to a second interface", func(t *testing.T) {
@@ -291,9 +291,9 @@ func TestPoolRecordsWithoutInterface(t *testing.T) {
 	t.Run("legacy/kept by GC while the container is valid", func(t *testing.T) {
 		p, m := newPool(t, "10.1.0.0/24")
 		reserve(t, m, "10.1.0.9", old)
-		require.NoError(t, p.Retain(ctx, []Owner{owner("a")}))
+		require.NoError(t, p.Retain(ctx, "", []Owner{owner("a")}))
 		assert.Len(t, m.state.owners, 1)
-		require.NoError(t, p.Retain(ctx, []Owner{owner("b")}))
+		require.NoError(t, p.Retain(ctx, "", []Owner{owner("b")}))
 		assert.Empty(t, m.state.owners)
 	})
 }
@@ -308,14 +308,14 @@ func TestPoolRetain(t *testing.T) {
 		}
 		_, err := p.Allocate(ctx, Owner{ContainerID: "a", IfName: "net1"}, Options{})
 		require.NoError(t, err)
-		require.NoError(t, p.Retain(ctx, []Owner{owner("a"), owner("c"), owner("unknown")}))
+		require.NoError(t, p.Retain(ctx, "", []Owner{owner("a"), owner("c"), owner("unknown")}))
 		assert.Len(t, m.state.owners, 4, "eth0 of a and c")
 	})
 	t.Run("gc/empty list frees everything", func(t *testing.T) {
 		p, m := newPool(t, "10.1.0.0/24")
 		allocate(t, p, "a")
 		reserve(t, m, "10.1.0.77", Owner{})
-		require.NoError(t, p.Retain(ctx, nil))
+		require.NoError(t, p.Retain(ctx, "", nil))
 		assert.Empty(t, m.state.owners, "damaged records too")
 	})
 	t.Run("gc/an unreadable record stops nothing", func(t *testing.T) {
@@ -325,7 +325,7 @@ func TestPoolRetain(t *testing.T) {
 		reserve(t, m, "10.1.0.6", owner("b"))
 		p, err := NewPool(&faulty{Memory: m, f: faults{all: true, release: 1, err: boom}}, PoolOptions{})
 		require.NoError(t, err)
-		require.ErrorIs(t, p.Retain(ctx, nil), boom)
+		require.ErrorIs(t, p.Retain(ctx, "", nil), boom)
 		assert.Len(t, m.state.owners, 1, "one release failed, the other was done")
 	})
 }
@@ -351,7 +351,7 @@ func TestPoolStatus(t *testing.T) {
 	require.ErrorIs(t, err, ErrExhausted)
 	assert.Len(t, m.state.owners, 10, "the address of the first set is given back")
 
-	require.NoError(t, p.Release(ctx, owner("b")))
+	require.NoError(t, p.Release(ctx, "", owner("b")))
 	require.NoError(t, p.Status(ctx), "status/recovers")
 	assert.Equal(t, "10.1.0.3/29", allocate(t, p, "f")[1])
 }

@@ -41,7 +41,7 @@ func TestQuarantine(t *testing.T) {
 	}
 	release := func(t *testing.T, p *Pool, id string) {
 		t.Helper()
-		require.NoError(t, p.Release(t.Context(), owner(id)))
+		require.NoError(t, p.Release(t.Context(), "", owner(id)))
 	}
 
 	inBubble(t, "quarantine/an address rests after its release", func(t *testing.T, p *Pool, _ *Memory) {
@@ -107,7 +107,7 @@ func TestQuarantine(t *testing.T) {
 		reserve(t, m, "10.2.0.2", owner("other"))
 		_, err = p.Allocate(t.Context(), owner("a"), Options{})
 		require.ErrorIs(t, err, ErrExhausted)
-		require.NoError(t, p.Release(t.Context(), owner("other")))
+		require.NoError(t, p.Release(t.Context(), "", owner("other")))
 		time.Sleep(time.Minute + 1)
 		allocate(t, p, "a")
 	})
@@ -184,7 +184,7 @@ func TestRefuseHeld(t *testing.T) {
 	_, err = p.Allocate(t.Context(), owner("a"), Options{})
 	require.ErrorIs(t, err, ErrHeld)
 	require.EqualError(t, err, "owner already holds an address: a/eth0 has 10.1.0.2, fd00::9; delete its attachment first")
-	leases, err := p.Leases(t.Context(), owner("a"))
+	leases, err := p.Leases(t.Context(), "", owner("a"))
 	require.NoError(t, err)
 	assert.Len(t, leases, 2, "the refusal frees nothing")
 	allocate(t, p, "b")
@@ -215,7 +215,7 @@ func TestPoolUndo(t *testing.T) {
 	require.NoError(t, p.Undo(ctx, leases))
 	assert.Equal(t, before, m.state.owners)
 
-	require.NoError(t, p.Release(ctx, owner("a")))
+	require.NoError(t, p.Release(ctx, "", owner("a")))
 	reserve(t, m, "10.2.0.2", owner("b"))
 	require.NoError(t, p.Undo(ctx, leases))
 	assert.Equal(t, map[netip.Addr]Owner{addr("10.2.0.2"): owner("b")}, m.state.owners, "another has it by now")

@@ -16,8 +16,9 @@ type Reservation struct {
 	Owner Owner
 }
 
-// Store keeps the reservations of one network. Implementations are safe for
-// concurrent use, also by several processes if they keep them on disk.
+// Store keeps the reservations of one address space, which several networks may share.
+// Implementations are safe for concurrent use, also by several processes if they keep them
+// on disk.
 //
 // A store that several nodes share must also keep Node and Pod of each [Owner], and its lock must
 // hold for all nodes; ipamtest.SharedStore checks this. Other stores may drop or refuse these fields.
@@ -65,6 +66,15 @@ type ReadTx interface {
 	// are not reserved and were released at or after rested, and the time of the first
 	// release among them; the zero time if n is 0.
 	Resting(first, last netip.Addr, rested time.Time) (n uint64, oldest time.Time, err error)
+	// Network returns the network that [Tx.SetNetwork] has recorded for a reserved address,
+	// or "" if there is none. If the store was unable to record it, the error matches
+	// [errors.ErrUnsupported], and no network's garbage collection frees anything. To exempt
+	// the only network that has used the store, return its name along with that error.
+	Network(addr netip.Addr) (string, error)
+	// NextEnded returns the lowest reservation from first to last, both included, whose
+	// container is proven to have ended, as after a reboot. A full pool gives its address to
+	// another owner. A store without such proof returns the zero Reservation.
+	NextEnded(first, last netip.Addr) (Reservation, error)
 }
 
 // Tx reads and writes a store; it is valid until the function that received it returns.
@@ -83,4 +93,6 @@ type Tx interface {
 	Release(addr netip.Addr, o Owner) error
 	// SetLast records the address that was reserved last in a range set.
 	SetLast(set int, addr netip.Addr) error
+	// SetNetwork records the network of a reserved address, until its release.
+	SetNetwork(addr netip.Addr, name string) error
 }

@@ -25,8 +25,8 @@ func TestUsage(t *testing.T) {
 	for _, id := range []string{"a", "b", "c", "d", "e", "f"} {
 		allocate(t, p, id)
 	}
-	require.NoError(t, p.Release(ctx, owner("b")))
-	require.NoError(t, p.Release(ctx, owner("d")))
+	require.NoError(t, p.Release(ctx, "", owner("b")))
+	require.NoError(t, p.Release(ctx, "", owner("d")))
 
 	u, err := p.Usage(ctx)
 	require.NoError(t, err)
@@ -101,14 +101,14 @@ func TestReconfiguration(t *testing.T) {
 			for range 10 {
 				lease := allocate(t, p, "new")
 				assert.NotContains(t, []string{"10.1.0.2", "10.1.0.3", "10.1.0.4"}, lease[0])
-				require.NoError(t, p.Release(ctx, owner("new")))
+				require.NoError(t, p.Release(ctx, "", owner("new")))
 			}
 			assert.Len(t, m.state.owners, 3, "nor does allocating")
 			for _, id := range []string{"a", "b", "c"} {
-				leases, err := p.Leases(ctx, owner(id))
+				leases, err := p.Leases(ctx, "", owner(id))
 				require.NoError(t, err)
 				assert.Len(t, leases, 1)
-				require.NoError(t, p.Release(ctx, owner(id)))
+				require.NoError(t, p.Release(ctx, "", owner(id)))
 			}
 			assert.Empty(t, m.state.owners)
 		})

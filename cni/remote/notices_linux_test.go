@@ -187,7 +187,7 @@ func TestNoticePrecedesFirstPacket(t *testing.T) {
 				require.NoError(t, err)
 			}
 			require.Equal(t, test.want, j.take())
-			leases, err := pool.Leases(t.Context(), ipam.Owner{ContainerID: test.container, IfName: "eth0"})
+			leases, err := pool.Leases(t.Context(), "", ipam.Owner{ContainerID: test.container, IfName: "eth0"})
 			require.NoError(t, err)
 			require.Empty(t, leases)
 		})
@@ -211,7 +211,7 @@ func watchLinks(t *testing.T, node *cnitest.Namespace, pool *ipam.Pool) *journal
 	}
 	j.Removed = func(ctx context.Context, a server.Attachment) error {
 		_, missing := host.Link(a.Link)
-		leases, err := pool.Leases(ctx, ipam.Owner{ContainerID: a.ContainerID, IfName: a.IfName})
+		leases, err := pool.Leases(ctx, "", ipam.Owner{ContainerID: a.ContainerID, IfName: a.IfName})
 		j.events <- fmt.Sprintf("removed link=%t leases=%d", missing == nil, len(leases))
 		return err
 	}

@@ -84,8 +84,9 @@ func (a *allocator) Allocate(ctx context.Context, o ipam.Owner, opts ipam.Option
 func (a *allocator) Status(context.Context) error { return a.leases.Writable() }
 
 // Retain also opens the record, which removes the temporary file of a killed ADD.
-func (a *allocator) Retain(ctx context.Context, valid []ipam.Owner) error {
-	return errors.Join(a.Pool.Retain(ctx, valid), a.record.View(ctx, func(ipam.ReadTx) error { return nil }))
+func (a *allocator) Retain(ctx context.Context, network string, valid []ipam.Owner) error {
+	err := a.Pool.Retain(ctx, network, valid)
+	return errors.Join(err, a.record.View(ctx, func(ipam.ReadTx) error { return nil }))
 }
 
 // allocateFrom allocates from the parts of the ranges that lie in blocks.

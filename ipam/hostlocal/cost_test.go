@@ -35,16 +35,16 @@ func operations(t testing.TB) []operation {
 			return err
 		}},
 		{"check", func(p *ipam.Pool, n int) error {
-			leases, err := p.Leases(ctx, owner(fmt.Sprint("new", n)))
+			leases, err := p.Leases(ctx, "", owner(fmt.Sprint("new", n)))
 			if err == nil && len(leases) != 1 {
 				err = fmt.Errorf("leases: %v", leases)
 			}
 			return err
 		}},
 		{"status", func(p *ipam.Pool, _ int) error { return p.Status(ctx) }},
-		{"del", func(p *ipam.Pool, n int) error { return p.Release(ctx, owner(fmt.Sprint("new", n))) }},
+		{"del", func(p *ipam.Pool, n int) error { return p.Release(ctx, "", owner(fmt.Sprint("new", n))) }},
 		{"del of an unknown owner", func(p *ipam.Pool, n int) error {
-			return p.Release(ctx, owner(fmt.Sprint("unknown", n)))
+			return p.Release(ctx, "", owner(fmt.Sprint("unknown", n)))
 		}},
 	}
 }
@@ -108,7 +108,7 @@ func TestSyncing(t *testing.T) {
 		require.NoError(t, err)
 		add := eyes.order
 		eyes.reset()
-		require.NoError(t, p.Release(t.Context(), owner("one")))
+		require.NoError(t, p.Release(t.Context(), "", owner("one")))
 		if !noSync {
 			requireOrder(t, add, "pwrite", "fsync", "link", "syncdir", "pwrite", "pwrite")
 			requireOrder(t, eyes.order, "remove", "syncdir")
@@ -188,12 +188,12 @@ func benchmarkOperations(b *testing.B, p *ipam.Pool) {
 		for b.Loop() {
 			_, err := p.Allocate(b.Context(), owner("new"), ipam.Options{})
 			require.NoError(b, err)
-			require.NoError(b, p.Release(b.Context(), owner("new")))
+			require.NoError(b, p.Release(b.Context(), "", owner("new")))
 		}
 	})
 	b.Run("del-unknown", func(b *testing.B) {
 		for b.Loop() {
-			require.NoError(b, p.Release(b.Context(), owner("unknown")))
+			require.NoError(b, p.Release(b.Context(), "", owner("unknown")))
 		}
 	})
 	b.Run("status", func(b *testing.B) {

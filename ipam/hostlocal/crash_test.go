@@ -32,7 +32,7 @@ func crashes() map[string]crash {
 		_, err := p.Allocate(ctx, owner("new"), ipam.Options{})
 		return err
 	}
-	del := func(ctx context.Context, _ *Store, p *ipam.Pool) error { return p.Release(ctx, owner("one")) }
+	del := func(ctx context.Context, _ *Store, p *ipam.Pool) error { return p.Release(ctx, "", owner("one")) }
 	added := func(leases map[netip.Addr]ipam.Owner) bool { return holds(leases, "new") }
 	gone := func(leases map[netip.Addr]ipam.Owner) bool { return !holds(leases, "one") }
 	two := func(t *testing.T, _ *Store, p *ipam.Pool) { allocate(t, p, "one"); allocate(t, p, "two") }
@@ -48,7 +48,7 @@ func crashes() map[string]crash {
 		"resync/add": {before: strange, call: add, done: added, own: []string{"new"}},
 		"resync/del": {before: strange, call: del, done: gone, own: []string{"one"}},
 		"resync/del of an unknown owner": {before: strange, call: func(ctx context.Context, _ *Store, p *ipam.Pool) error {
-			return p.Release(ctx, owner("unknown"))
+			return p.Release(ctx, "", owner("unknown"))
 		}, done: func(map[netip.Addr]ipam.Owner) bool { return true }},
 		"gc": {
 			subnet6: "fd00::/125",
@@ -58,7 +58,7 @@ func crashes() map[string]crash {
 				put(t, s, "10.1.0.6", "\x01")
 			},
 			call: func(ctx context.Context, _ *Store, p *ipam.Pool) error {
-				return p.Retain(ctx, []ipam.Owner{owner("two")})
+				return p.Retain(ctx, "", []ipam.Owner{owner("two")})
 			},
 			done: func(leases map[netip.Addr]ipam.Owner) bool {
 				return !holds(leases, "one") && !holds(leases, "three") && !holds(leases, "")
@@ -239,7 +239,7 @@ func (c crash) check(t *testing.T, s *Store, p *ipam.Pool, before map[netip.Addr
 	}
 	for _, id := range c.own {
 		if id != "" {
-			require.NoError(t, p.Release(t.Context(), owner(id)))
+			require.NoError(t, p.Release(t.Context(), "", owner(id)))
 		}
 	}
 	requireTrue(t, s)

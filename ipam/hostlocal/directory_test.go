@@ -44,7 +44,7 @@ func TestDirectoryMoves(t *testing.T) {
 		require.NoError(t, os.CopyFS(s.dir+".copy", os.DirFS(s.dir)))
 		require.NoError(t, os.Chtimes(s.dir+".copy", time.Time{}, info.ModTime()))
 		allocate(t, p, "four")
-		require.NoError(t, p.Release(t.Context(), owner("one")))
+		require.NoError(t, p.Release(t.Context(), "", owner("one")))
 		require.NoError(t, os.RemoveAll(s.dir))
 		require.NoError(t, os.Rename(s.dir+".copy", s.dir))
 		assert.Equal(t, "10.1.0.2", has(t, p, "one"))
@@ -78,11 +78,11 @@ func TestDirectoryMoves(t *testing.T) {
 		assert.Equal(t, "10.1.0.3/28", allocate(t, p, "two"))
 		requireTrue(t, s)
 		eyes.reset()
-		leases, err := p.Leases(t.Context(), owner("unknown"))
+		leases, err := p.Leases(t.Context(), "", owner("unknown"))
 		require.NoError(t, err)
 		require.Empty(t, leases)
 		require.Zero(t, eyes.calls["list"])
-		require.NoError(t, p.Release(t.Context(), owner("one")))
+		require.NoError(t, p.Release(t.Context(), "", owner("one")))
 		assert.Equal(t, []string{"10.1.0.3", "fd00::3", "last_reserved_ip.0", "last_reserved_ip.1", "lock"},
 			names(t, elsewhere))
 		assert.Equal(t, []string{"index"}, names(t, s.scratch))
@@ -121,20 +121,20 @@ func TestFirstReleaseMakesTheIndex(t *testing.T) {
 		put(t, s, "10.1.0."+id, id+"\r\neth0")
 	}
 	put(t, s, lockName, "")
-	require.NoError(t, p.Release(t.Context(), owner("unknown")))
+	require.NoError(t, p.Release(t.Context(), "", owner("unknown")))
 	require.NoDirExists(t, s.scratch, "a call that does not find leases does not create files")
-	require.NoError(t, p.Release(t.Context(), owner("2")))
+	require.NoError(t, p.Release(t.Context(), "", owner("2")))
 	require.FileExists(t, s.indexPath())
 	requireTrue(t, s)
 	eyes.reset()
-	require.NoError(t, p.Release(t.Context(), owner("3")))
+	require.NoError(t, p.Release(t.Context(), "", owner("3")))
 	require.Zero(t, eyes.calls["list"])
 	requireTrue(t, s)
 
 	eyes.noTouch = true // as in a directory of another user
 	require.NoError(t, os.RemoveAll(s.scratch))
 	eyes.reset()
-	require.NoError(t, p.Release(t.Context(), owner("4")))
+	require.NoError(t, p.Release(t.Context(), "", owner("4")))
 	require.Equal(t, 1, eyes.calls["list"], "the directory is listed once if it cannot have an index")
 }
 

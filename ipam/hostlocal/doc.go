@@ -16,8 +16,9 @@
 // links are not supported, the file is created under its own name, as host-local does. File and name are on disk before
 // a call succeeds; [Options] says exactly when. The file's modification time is that of its owner's last allocation.
 //
-// If the call names a network ([ipam.WithNetwork]), the file gets it as the extended attribute user.cnikit.network,
-// where the file system allows that.
+// If the call names a network ([ipam.Options].Network), the file gets it as the extended attribute user.cnikit.network.
+// Where the file system refuses that, the network gets an empty file in <dataDir>/.cnikit/<network>/networks instead.
+// Garbage collection then works only if no other network has a file there.
 //
 // # The index
 //

@@ -46,8 +46,7 @@ func (s *Store) Stale(ctx context.Context) (stale []ipam.Reservation, err error)
 // doubt, such as a changed host name, usually applies to all of them.
 const maxDoubts = 16
 
-// NextEnded returns the first reservation from first to last that [Store.Stale] would return, or the zero Reservation.
-// An [ipam.Pool] calls it when it has no other address.
+// NextEnded implements [ipam.ReadTx] for the reservations that [Store.Stale] would return.
 func (t *tx) NextEnded(first, last netip.Addr) (ipam.Reservation, error) {
 	for doubts := 0; first.IsValid() && doubts < maxDoubts; doubts++ {
 		var addr netip.Addr

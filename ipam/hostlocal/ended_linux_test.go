@@ -1,6 +1,7 @@
 package hostlocal
 
 import (
+	"context"
 	"fmt"
 	"net/netip"
 	"os"
@@ -77,6 +78,28 @@ func hosts(numbers ...int) (addrs []string) {
 		addrs = append(addrs, fmt.Sprint("10.1.0.", n))
 	}
 	return addrs
+}
+
+// A wrappedStore has only the methods of the interfaces, like a wrapper for metrics.
+type wrappedStore struct{ ipam.Store }
+
+func (s wrappedStore) View(ctx context.Context, fn func(ipam.ReadTx) error) error {
+	return s.Store.View(ctx, func(tx ipam.ReadTx) error { return fn(struct{ ipam.ReadTx }{tx}) })
+}
+
+func (s wrappedStore) Update(ctx context.Context, fn func(ipam.Tx) error) error {
+	return s.Store.Update(ctx, func(tx ipam.Tx) error { return fn(struct{ ipam.Tx }{tx}) })
+}
+
+func TestEndedLeasesAreTakenThroughAWrapper(t *testing.T) {
+	m := newMachine(t)
+	var err error
+	m.pool, err = ipam.NewPool(wrappedStore{m.Store}, ipam.PoolOptions{},
+		ipam.RangeSet{{Subnet: netip.MustParsePrefix("10.1.0.0/29")}})
+	require.NoError(t, err)
+
+	m.reboot()
+	assert.ElementsMatch(t, hosts(2, 3, 4, 5, 6), m.drain())
 }
 
 func TestOnlyEndedLeasesAreTaken(t *testing.T) {
@@ -158,7 +181,7 @@ func TestOnlyEndedLeasesAreTaken(t *testing.T) {
 
 func TestFreeAddressesComeBeforeEndedLeases(t *testing.T) {
 	m := newMachine(t)
-	require.NoError(t, m.pool.Release(t.Context(), owner("old5")))
+	require.NoError(t, m.pool.Release(t.Context(), "", owner("old5")))
 	m.reboot()
 	assert.Equal(t, hosts(5, 6, 2, 3, 4), m.drain())
 }
@@ -196,7 +219,7 @@ func TestARequestTakesAnEndedLease(t *testing.T) {
 	require.NoError(t, request("web", "10.1.0.5", "fd00::4"))
 	require.ErrorIs(t, request("db", "10.1.0.5"), ipam.ErrTaken)
 
-	require.NoError(t, m.pool.Release(t.Context(), owner("old5")), "a late DEL")
+	require.NoError(t, m.pool.Release(t.Context(), "", owner("old5")), "a late DEL")
 	assert.Equal(t, owner("web"), leasesOf(t, m.Store)[netip.MustParseAddr("10.1.0.5")])
 }
 

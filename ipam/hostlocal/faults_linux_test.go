@@ -34,17 +34,17 @@ func TestReadOnly(t *testing.T) {
 		_, err = p.Allocate(t.Context(), owner("b"), ipam.Options{})
 		require.ErrorIs(t, err, syscall.EROFS, "add")
 		assert.ErrorContains(t, err, "reserve 10.1.0.3")
-		require.ErrorIs(t, p.Release(t.Context(), owner("a")), syscall.EROFS, "del")
-		require.ErrorIs(t, p.Retain(t.Context(), nil), syscall.EROFS, "gc")
-		require.NoError(t, p.Release(t.Context(), owner("unknown")), "del/unknown")
-		leases, err := p.Leases(t.Context(), owner("a"))
+		require.ErrorIs(t, p.Release(t.Context(), "", owner("a")), syscall.EROFS, "del")
+		require.ErrorIs(t, p.Retain(t.Context(), "", nil), syscall.EROFS, "gc")
+		require.NoError(t, p.Release(t.Context(), "", owner("unknown")), "del/unknown")
+		leases, err := p.Leases(t.Context(), "", owner("a"))
 		require.NoError(t, err, "check")
 		assert.Len(t, leases, 1)
 		assert.Equal(t, before, snapshot(t, s.dir))
 
 		s.boot = bootedAt("another", time.Now()) // the index is invalid, and cannot be rebuilt
-		require.NoError(t, p.Release(t.Context(), owner("unknown")), "del/unknown, without index")
-		leases, err = p.Leases(t.Context(), owner("a"))
+		require.NoError(t, p.Release(t.Context(), "", owner("unknown")), "del/unknown, without index")
+		leases, err = p.Leases(t.Context(), "", owner("a"))
 		require.NoError(t, err, "check, without index")
 		assert.Len(t, leases, 1)
 		require.NoError(t, p.Status(t.Context()))
@@ -126,13 +126,13 @@ func TestNoFiles(t *testing.T) {
 				_ = os.Remove(path)
 				require.NoError(t, place(path))
 				require.NoError(t, p.Status(t.Context()), what)
-				require.NoError(t, p.Release(t.Context(), owner("unknown")), what)
+				require.NoError(t, p.Release(t.Context(), "", owner("unknown")), what)
 				if _, err := p.Allocate(t.Context(), owner("b"), ipam.Options{}); err != nil {
 					require.Equal(t, lastName(0)+", a directory", what+", "+name)
 					require.ErrorContains(t, err, path)
 				}
-				require.NoError(t, p.Release(t.Context(), owner("a")), what)
-				require.NoError(t, p.Release(t.Context(), owner("b")), what)
+				require.NoError(t, p.Release(t.Context(), "", owner("a")), what)
+				require.NoError(t, p.Release(t.Context(), "", owner("b")), what)
 				assertNoLease(t, s)
 				requireTrue(t, s)
 			}
@@ -145,7 +145,7 @@ func TestNoFiles(t *testing.T) {
 			require.NoError(t, makers[name](s.lockPath()))
 			_, err := p.Allocate(t.Context(), owner("a"), ipam.Options{})
 			for _, err := range []error{
-				err, p.Release(t.Context(), owner("a")), p.Status(t.Context()), p.Retain(t.Context(), nil),
+				err, p.Release(t.Context(), "", owner("a")), p.Status(t.Context()), p.Retain(t.Context(), "", nil),
 			} {
 				require.ErrorContains(t, err, s.lockPath()+" is not a regular file; remove it")
 			}
@@ -178,8 +178,8 @@ func TestFull(t *testing.T) {
 			} else {
 				succeeded = true
 			}
-			require.NoError(t, p.Release(t.Context(), owner("a")))
-			require.NoError(t, p.Release(t.Context(), owner("b")))
+			require.NoError(t, p.Release(t.Context(), "", owner("a")))
+			require.NoError(t, p.Release(t.Context(), "", owner("b")))
 			assertNoLease(t, s)
 		})
 	}
@@ -193,7 +193,7 @@ func TestFull(t *testing.T) {
 		fill(t, filepath.Join(dir, "filler"))
 		_, err = p.Allocate(t.Context(), owner("b"), ipam.Options{})
 		require.ErrorIs(t, err, syscall.ENOSPC, "no data block left")
-		require.NoError(t, p.Release(t.Context(), owner("a")))
+		require.NoError(t, p.Release(t.Context(), "", owner("a")))
 		assertNoLease(t, s)
 	})
 }
@@ -265,7 +265,7 @@ func TestFullForTheIndex(t *testing.T) {
 			} else {
 				without = true
 			}
-			require.NoError(t, p.Release(t.Context(), owner("a")))
+			require.NoError(t, p.Release(t.Context(), "", owner("a")))
 			assertNoLease(t, s)
 		})
 	}
@@ -342,7 +342,7 @@ func TestUnreadable(t *testing.T) {
 		}
 		put(t, s, lastName(0), "10.1.0.6")
 		s.sys = forbidding{name: "10.1.0.3", errno: errno}
-		require.NoError(t, p.Release(t.Context(), owner("a")))
+		require.NoError(t, p.Release(t.Context(), "", owner("a")))
 		require.Equal(t, "10.1.0.2/29", allocate(t, p, "d"))
 		require.Equal(t, "10.1.0.5/29", allocate(t, p, "e"), "10.1.0.3 is taken")
 		require.NoError(t, p.Status(t.Context()))
@@ -352,7 +352,7 @@ func TestUnreadable(t *testing.T) {
 		require.Contains(t, problems[0].String(), filepath.Join(s.dir, "10.1.0.3")+": cannot be read: ")
 		require.Contains(t, problems[0].String(), errno.Error())
 
-		err = p.Retain(t.Context(), []ipam.Owner{owner("b"), owner("d")})
+		err = p.Retain(t.Context(), "", []ipam.Owner{owner("b"), owner("d")})
 		require.ErrorIs(t, err, errno)
 		require.ErrorContains(t, err, "10.1.0.3")
 		leases := snapshot(t, s.dir)
@@ -360,7 +360,7 @@ func TestUnreadable(t *testing.T) {
 		require.Equal(t, map[string]string{"10.1.0.2": "d\r\neth0", "10.1.0.3": "b\r\neth0", "lock": ""}, leases)
 
 		s.sys = host{}
-		require.NoError(t, p.Release(t.Context(), owner("b")))
+		require.NoError(t, p.Release(t.Context(), "", owner("b")))
 		require.NotContains(t, snapshot(t, s.dir), "10.1.0.3")
 	}
 }
@@ -370,7 +370,7 @@ func TestReleaseBesideUnreadable(t *testing.T) {
 	s, p := newPool(t, "10.1.0.0/29", "10.2.0.0/29", "fd00::/64")
 	allocate(t, p, "a")
 	s.sys = forbidding{name: "10.2.0.2", errno: syscall.EIO}
-	err := p.Release(t.Context(), owner("a"))
+	err := p.Release(t.Context(), "", owner("a"))
 	require.ErrorIs(t, err, syscall.EIO)
 	require.ErrorContains(t, err, "10.2.0.2")
 	left := snapshot(t, s.dir)

@@ -125,7 +125,7 @@ func take(ctx context.Context, p *ipam.Pool, claims string, o ipam.Owner) error 
 }
 
 func giveUp(ctx context.Context, p *ipam.Pool, claims string, o ipam.Owner) error {
-	leases, err := p.Leases(ctx, o)
+	leases, err := p.Leases(ctx, "", o)
 	if err != nil {
 		return err
 	}
@@ -137,7 +137,7 @@ func giveUp(ctx context.Context, p *ipam.Pool, claims string, o ipam.Owner) erro
 			return err
 		}
 	}
-	return p.Release(ctx, o)
+	return p.Release(ctx, "", o)
 }
 
 // worker is a running worker process.
@@ -245,7 +245,7 @@ func collect(t *testing.T, s *Store, p *ipam.Pool, claims, name string, emptyFil
 		return nil
 	}))
 	for o := range owners {
-		require.NoError(t, p.Release(t.Context(), o))
+		require.NoError(t, p.Release(t.Context(), "", o))
 	}
 }
 

@@ -81,10 +81,10 @@ func (w *world) step(t *testing.T) {
 		_, err = p.Allocate(t.Context(), o, ipam.Options{})
 		w.note("ADD", o, cut, err)
 	case n < 8:
-		err = p.Release(t.Context(), o)
+		err = p.Release(t.Context(), "", o)
 		w.note("DEL", o, cut, err)
 	case n < 9:
-		err = p.Retain(t.Context(), []ipam.Owner{o, w.owner(), w.owner(), w.owner()})
+		err = p.Retain(t.Context(), "", []ipam.Owner{o, w.owner(), w.owner(), w.owner()})
 		w.note("GC", o, cut, err)
 	case n < 11:
 		w.note("put", a, o)

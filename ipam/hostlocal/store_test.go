@@ -43,8 +43,8 @@ func TestFormat(t *testing.T) {
 	require.NoError(t, err)
 	assert.Equal(t, fs.FileMode(0o600), info.Mode())
 
-	require.NoError(t, p.Release(t.Context(), owner("a")))
-	require.NoError(t, p.Release(t.Context(), owner("b")))
+	require.NoError(t, p.Release(t.Context(), "", owner("a")))
+	require.NoError(t, p.Release(t.Context(), "", owner("b")))
 	assert.Equal(t, map[string]string{"last_reserved_ip.0": "10.1.0.3", "last_reserved_ip.1": "fd00:1::3", "lock": ""},
 		snapshot(t, s.dir))
 }
@@ -77,12 +77,12 @@ func TestNewRefuses(t *testing.T) {
 func TestReadingCreatesNothing(t *testing.T) {
 	s, p := newPool(t, "10.1.0.0/24")
 	ctx := t.Context()
-	leases, err := p.Leases(ctx, owner("a"))
+	leases, err := p.Leases(ctx, "", owner("a"))
 	require.NoError(t, err)
 	assert.Empty(t, leases)
 	require.NoError(t, p.Status(ctx))
-	require.NoError(t, p.Release(ctx, owner("a")))
-	require.NoError(t, p.Retain(ctx, nil))
+	require.NoError(t, p.Release(ctx, "", owner("a")))
+	require.NoError(t, p.Retain(ctx, "", nil))
 	assert.NoDirExists(t, s.dir)
 	assert.NoDirExists(t, s.scratch)
 }
@@ -124,7 +124,7 @@ func TestForeignContent(t *testing.T) {
 			require.ErrorIs(t, p.Status(t.Context()), ipam.ErrExhausted)
 			_, err := p.Allocate(t.Context(), owner("a"), ipam.Options{})
 			require.ErrorIs(t, err, ipam.ErrExhausted)
-			require.NoError(t, p.Retain(t.Context(), nil))
+			require.NoError(t, p.Retain(t.Context(), "", nil))
 			assert.Contains(t, snapshot(t, s.dir), "10.1.0.2")
 		})
 	})
@@ -134,7 +134,7 @@ func TestForeignContent(t *testing.T) {
 		put(t, s, "10.1.0.3", "\x01\x02")
 		put(t, s, "10.1.0.4", "a\r\neth0")
 		put(t, s, "10.1.0.5", "a\r\neth0\x00\x00")
-		require.NoError(t, p.Retain(ctx, []ipam.Owner{owner("a")}))
+		require.NoError(t, p.Retain(ctx, "", []ipam.Owner{owner("a")}))
 		assert.Equal(t, map[string]string{"10.1.0.4": "a\r\neth0", "lock": ""}, snapshot(t, s.dir))
 	})
 	t.Run("damaged/stays taken until then", func(t *testing.T) {
@@ -148,11 +148,11 @@ func TestForeignContent(t *testing.T) {
 		for _, content := range []string{"a", "a\r\n", " a\n"} {
 			s, p := newPool(t, "10.1.0.0/24")
 			put(t, s, "10.1.0.9", content)
-			leases, err := p.Leases(ctx, owner("a"))
+			leases, err := p.Leases(ctx, "", owner("a"))
 			require.NoError(t, err)
 			assert.Len(t, leases, 1)
-			require.NoError(t, p.Retain(ctx, []ipam.Owner{owner("a")}))
-			require.NoError(t, p.Release(ctx, owner("a")))
+			require.NoError(t, p.Retain(ctx, "", []ipam.Owner{owner("a")}))
+			require.NoError(t, p.Release(ctx, "", owner("a")))
 			assert.NotContains(t, snapshot(t, s.dir), "10.1.0.9")
 		}
 	})
@@ -165,11 +165,11 @@ func TestForeignContent(t *testing.T) {
 		for name, content := range foreign {
 			put(t, s, name, content)
 		}
-		leases, err := p.Leases(ctx, owner("a"))
+		leases, err := p.Leases(ctx, "", owner("a"))
 		require.NoError(t, err)
 		assert.Empty(t, leases)
-		require.NoError(t, p.Release(ctx, owner("a")))
-		require.NoError(t, p.Retain(ctx, nil))
+		require.NoError(t, p.Release(ctx, "", owner("a")))
+		require.NoError(t, p.Retain(ctx, "", nil))
 		assert.Equal(t, foreign, snapshot(t, s.dir))
 	})
 	t.Run("foreign/an entry that cannot be a record is a taken address", func(t *testing.T) {
@@ -179,11 +179,11 @@ func TestForeignContent(t *testing.T) {
 		put(t, s, "10.1.0.4", strings.Repeat("a", maxRecord+1))
 		require.NoError(t, p.Status(ctx))
 		assert.Equal(t, "10.1.0.5/29", allocate(t, p, "a"))
-		leases, err := p.Leases(ctx, owner("a"))
+		leases, err := p.Leases(ctx, "", owner("a"))
 		require.NoError(t, err)
 		assert.Len(t, leases, 1, "links are not followed")
-		require.NoError(t, p.Release(ctx, owner("a")), "del/tolerates it")
-		err = p.Retain(ctx, nil)
+		require.NoError(t, p.Release(ctx, "", owner("a")), "del/tolerates it")
+		err = p.Retain(ctx, "", nil)
 		for _, name := range []string{"10.1.0.2", "10.1.0.3", "10.1.0.4"} {
 			require.ErrorContains(t, err, name, "gc/reports it")
 		}
@@ -194,8 +194,8 @@ func TestForeignContent(t *testing.T) {
 		allocate(t, p, "a")
 		prepared := filepath.Join(s.scratch, "prepared")
 		for name, call := range map[string]func() error{
-			"del of an owner without leases": func() error { return p.Release(ctx, owner("b")) },
-			"gc without stale leases":        func() error { return p.Retain(ctx, []ipam.Owner{owner("a")}) },
+			"del of an owner without leases": func() error { return p.Release(ctx, "", owner("b")) },
+			"gc without stale leases":        func() error { return p.Retain(ctx, "", []ipam.Owner{owner("a")}) },
 		} {
 			require.NoError(t, os.WriteFile(prepared, []byte("b\r\neth0"), 0o600))
 			require.NoError(t, call(), name)
@@ -220,7 +220,7 @@ func TestLongNames(t *testing.T) {
 	long := strings.Repeat("a", 128<<10) // MAX_ARG_STRLEN of Linux
 	assert.Equal(t, "10.1.0.2/24", allocate(t, p, long))
 	assert.Equal(t, "10.1.0.2/24", allocate(t, p, long))
-	require.NoError(t, p.Release(t.Context(), owner(long)))
+	require.NoError(t, p.Release(t.Context(), "", owner(long)))
 	assertNoLease(t, s)
 
 	_, err := p.Allocate(t.Context(), owner(strings.Repeat("a", 1<<20)), ipam.Options{})
@@ -243,7 +243,7 @@ func TestBlind(t *testing.T) {
 	_, err := p.Allocate(ctx, owner("b"), ipam.Options{})
 	require.ErrorIs(t, err, syscall.EIO)
 	require.ErrorIs(t, p.Status(ctx), syscall.EIO)
-	require.ErrorIs(t, p.Release(ctx, owner("a")), syscall.EIO)
+	require.ErrorIs(t, p.Release(ctx, "", owner("a")), syscall.EIO)
 	s.sys = host{}
 	assert.Equal(t, map[string]string{"fd00::2": "a\r\neth0", "last_reserved_ip.0": "fd00::2", "lock": ""},
 		snapshot(t, s.dir))

@@ -35,7 +35,7 @@ func watched(t *testing.T, o Options) (*Store, *ipam.Pool, *faultySystem) {
 
 func has(t *testing.T, p *ipam.Pool, id string) string {
 	t.Helper()
-	leases, err := p.Leases(t.Context(), owner(id))
+	leases, err := p.Leases(t.Context(), "", owner(id))
 	require.NoError(t, err)
 	if len(leases) == 0 {
 		return ""
@@ -144,7 +144,7 @@ func TestChangeInPlace(t *testing.T) {
 	assert.Equal(t, "10.1.0.2", has(t, p, "other"))
 	requireKept(t, p, eyes)
 
-	require.NoError(t, p.Retain(t.Context(), []ipam.Owner{owner("two")}))
+	require.NoError(t, p.Retain(t.Context(), "", []ipam.Owner{owner("two")}))
 	assert.NotContains(t, snapshot(t, s.dir), "10.1.0.2")
 	assert.Equal(t, "10.1.0.3", has(t, p, "two"))
 	requireTrue(t, s)
@@ -177,7 +177,7 @@ func TestHiddenChange(t *testing.T) {
 			for _, id := range c.all {
 				valid = append(valid, owner(id))
 			}
-			require.NoError(t, p.Retain(t.Context(), valid))
+			require.NoError(t, p.Retain(t.Context(), "", valid))
 			require.NoError(t, s.View(t.Context(), func(tx ipam.ReadTx) error {
 				next, err := tx.NextFree(netip.MustParseAddr("10.1.0.2"), netip.MustParseAddr("10.1.0.14"), time.Time{})
 				require.NoError(t, err)
@@ -208,7 +208,7 @@ func TestGranularity(t *testing.T) {
 			put(t, s, "10.1.0.9", "other\r\neth0")
 			allocate(t, p, "four")
 			requireKept(t, p, eyes)
-			require.NoError(t, p.Release(t.Context(), owner("four")))
+			require.NoError(t, p.Release(t.Context(), "", owner("four")))
 			requireKept(t, p, eyes)
 			info, err := os.Stat(s.dir)
 			require.NoError(t, err)
@@ -233,9 +233,9 @@ func requireWithoutIndex(t *testing.T, s *Store, p *ipam.Pool) {
 	t.Helper()
 	allocate(t, p, "four")
 	assert.NotEmpty(t, has(t, p, "four"))
-	require.NoError(t, p.Release(t.Context(), owner("one")))
+	require.NoError(t, p.Release(t.Context(), "", owner("one")))
 	assert.Empty(t, has(t, p, "one"))
-	require.NoError(t, p.Retain(t.Context(), []ipam.Owner{owner("two")}))
+	require.NoError(t, p.Retain(t.Context(), "", []ipam.Owner{owner("two")}))
 	assert.NotEmpty(t, has(t, p, "two"))
 	tx := s.begin(false)
 	defer tx.end()
@@ -249,7 +249,7 @@ func TestNoIndex(t *testing.T) {
 		put(t, s, "10.1.0.9", "other\r\neth0")
 		allocate(t, p, "four")
 		assert.NotEmpty(t, has(t, p, "other"))
-		require.NoError(t, p.Release(t.Context(), owner("one")))
+		require.NoError(t, p.Release(t.Context(), "", owner("one")))
 		assert.Empty(t, has(t, p, "one"))
 		_, err := s.Stale(t.Context())
 		require.ErrorIs(t, err, errNoBoot)
@@ -322,7 +322,7 @@ func TestYoungEmptyFile(t *testing.T) {
 		put(t, s, "10.1.0.10", "x\r\neth0")
 		assert.Equal(t, "10.1.0.6", next())
 		require.NoError(t, os.WriteFile(path, []byte("late\r\neth0"), 0o600), "the writer is done")
-		require.NoError(t, p.Retain(t.Context(), []ipam.Owner{owner("late")}))
+		require.NoError(t, p.Retain(t.Context(), "", []ipam.Owner{owner("late")}))
 		assert.Equal(t, map[string]string{"10.1.0.5": "late\r\neth0", "last_reserved_ip.0": "10.1.0.4", "lock": ""},
 			snapshot(t, s.dir))
 	})
@@ -340,7 +340,7 @@ func putYoung(t *testing.T, s *Store, name string) {
 // another program and a restart of the machine.
 func TestRestsSurvive(t *testing.T) {
 	s, p, _ := watched(t, Options{Rest: time.Hour})
-	require.NoError(t, p.Release(t.Context(), owner("one")))
+	require.NoError(t, p.Release(t.Context(), "", owner("one")))
 	resting := func() (n uint64) {
 		require.NoError(t, s.View(t.Context(), func(tx ipam.ReadTx) (err error) {
 			n, _, err = tx.Resting(netip.MustParseAddr("10.1.0.0"), netip.MustParseAddr("10.1.0.15"),
@@ -365,7 +365,7 @@ func TestRestsSurvive(t *testing.T) {
 // no longer rest.
 func TestRestEndsOnAnyReservation(t *testing.T) {
 	s, p, _ := watched(t, Options{Rest: time.Hour})
-	require.NoError(t, p.Release(t.Context(), owner("one")))
+	require.NoError(t, p.Release(t.Context(), "", owner("one")))
 	s.rest = 0
 	addr := netip.MustParseAddr("10.1.0.2")
 	require.NoError(t, s.Update(t.Context(), func(tx ipam.Tx) error {

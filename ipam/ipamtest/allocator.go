@@ -68,6 +68,7 @@ func allocatorRules() []allocatorRule {
 		{"leases/of an owner without any is not an error", dual(), func(t allocatorTrial) { t.has(owner("a")) }},
 		{"gc/keeps valid leases and frees the rest", dual(), checkRetain},
 		{"gc/an empty list frees everything", dual(), checkRetainNone},
+		{"gc/keeps the leases of another network", dual(), checkRetainNetwork},
 
 		{"status/nil while every set has an address", small(), checkStatusFree},
 		{"status/exhausted before an ADD fails", small(), checkStatusExhausted},
@@ -169,7 +170,7 @@ func (t allocatorTrial) fill() {
 }
 
 func (t allocatorTrial) leases(o ipam.Owner) []ipam.Lease {
-	leases, err := t.allocator.Leases(t.ctx, o)
+	leases, err := t.allocator.Leases(t.ctx, "", o)
 	t.note(err)
 	return leases
 }
@@ -180,6 +181,6 @@ func (t allocatorTrial) has(o ipam.Owner, want ...netip.Addr) {
 }
 
 func (t allocatorTrial) undo(leases []ipam.Lease)   { t.note(t.allocator.Undo(t.ctx, leases)) }
-func (t allocatorTrial) release(o ipam.Owner)       { t.note(t.allocator.Release(t.ctx, o)) }
-func (t allocatorTrial) retain(valid ...ipam.Owner) { t.note(t.allocator.Retain(t.ctx, valid)) }
+func (t allocatorTrial) release(o ipam.Owner)       { t.note(t.allocator.Release(t.ctx, "", o)) }
+func (t allocatorTrial) retain(valid ...ipam.Owner) { t.note(t.allocator.Retain(t.ctx, "", valid)) }
 func (t allocatorTrial) ready()                     { t.note(t.allocator.Status(t.ctx)) }

@@ -24,7 +24,7 @@ type brokenAllocator struct {
 	undo     func(ctx context.Context, leases []ipam.Lease) error
 	release  func(ctx context.Context, o ipam.Owner) error
 	leases   func(ctx context.Context, o ipam.Owner) ([]ipam.Lease, error)
-	retain   func(ctx context.Context, valid []ipam.Owner) error
+	retain   func(ctx context.Context, network string, valid []ipam.Owner) error
 	status   func(ctx context.Context) error
 	usage    func(ctx context.Context) (ipam.Usage, error)
 }
@@ -34,9 +34,12 @@ func newBroken(t *testing.T, sets []ipam.RangeSet) *brokenAllocator {
 	store := ipam.NewMemory(ipam.MemoryOptions{})
 	pool, err := ipam.NewPool(store, ipam.PoolOptions{}, sets...)
 	require.NoError(t, err)
-	return &brokenAllocator{Pool: pool, store: store,
-		allocate: pool.Allocate, undo: pool.Undo, release: pool.Release, leases: pool.Leases, retain: pool.Retain,
-		status: pool.Status, usage: pool.Usage}
+	return &brokenAllocator{
+		Pool: pool, store: store,
+		allocate: pool.Allocate, undo: pool.Undo, retain: pool.Retain, status: pool.Status, usage: pool.Usage,
+		release: func(ctx context.Context, o ipam.Owner) error { return pool.Release(ctx, "", o) },
+		leases:  func(ctx context.Context, o ipam.Owner) ([]ipam.Lease, error) { return pool.Leases(ctx, "", o) },
+	}
 }
 
 func (a *brokenAllocator) Allocate(ctx context.Context, o ipam.Owner, opts ipam.Options) ([]ipam.Lease, error) {
@@ -47,12 +50,14 @@ func (a *brokenAllocator) Allocate(ctx context.Context, o ipam.Owner, opts ipam.
 func (a *brokenAllocator) Undo(ctx context.Context, leases []ipam.Lease) error {
 	return a.undo(ctx, leases)
 }
-func (a *brokenAllocator) Release(ctx context.Context, o ipam.Owner) error { return a.release(ctx, o) }
-func (a *brokenAllocator) Leases(ctx context.Context, o ipam.Owner) ([]ipam.Lease, error) {
+func (a *brokenAllocator) Release(ctx context.Context, _ string, o ipam.Owner) error {
+	return a.release(ctx, o)
+}
+func (a *brokenAllocator) Leases(ctx context.Context, _ string, o ipam.Owner) ([]ipam.Lease, error) {
 	return a.leases(ctx, o)
 }
-func (a *brokenAllocator) Retain(ctx context.Context, valid []ipam.Owner) error {
-	return a.retain(ctx, valid)
+func (a *brokenAllocator) Retain(ctx context.Context, network string, valid []ipam.Owner) error {
+	return a.retain(ctx, network, valid)
 }
 func (a *brokenAllocator) Status(ctx context.Context) error              { return a.status(ctx) }
 func (a *brokenAllocator) Usage(ctx context.Context) (ipam.Usage, error) { return a.usage(ctx) }
@@ -100,7 +105,7 @@ func TestAllocatorCatchesEachFault(t *testing.T) {
 				return leases, nil
 			})
 			a.leases = func(ctx context.Context, o ipam.Owner) ([]ipam.Lease, error) {
-				leases, err := a.Pool.Leases(ctx, o)
+				leases, err := a.Pool.Leases(ctx, "", o)
 				for i := range leases {
 					leases[i].Gateway = netip.Addr{}
 				}
@@ -125,7 +130,7 @@ func TestAllocatorCatchesEachFault(t *testing.T) {
 			var last ipam.Owner
 			a.allocate = func(ctx context.Context, o ipam.Owner, opts ipam.Options) ([]ipam.Lease, error) {
 				if last == owner("b") && o == owner("a") {
-					_ = a.Pool.Release(ctx, o)
+					_ = a.Pool.Release(ctx, "", o)
 				}
 				last = o
 				return a.Pool.Allocate(ctx, o, opts)
@@ -133,8 +138,8 @@ func TestAllocatorCatchesEachFault(t *testing.T) {
 		},
 		"add/interfaces of a container are owners of their own": func(a *brokenAllocator) { // DEL frees the container
 			a.release = func(ctx context.Context, o ipam.Owner) error {
-				return errors.Join(a.Pool.Release(ctx, o),
-					a.Pool.Release(ctx, ipam.Owner{ContainerID: o.ContainerID, IfName: "net1"}))
+				return errors.Join(a.Pool.Release(ctx, "", o),
+					a.Pool.Release(ctx, "", ipam.Owner{ContainerID: o.ContainerID, IfName: "net1"}))
 			}
 		},
 		"add/an owner that cannot be recorded is refused": func(a *brokenAllocator) {
@@ -180,7 +185,7 @@ func TestAllocatorCatchesEachFault(t *testing.T) {
 				return leases, nil
 			})
 			a.leases = func(ctx context.Context, o ipam.Owner) ([]ipam.Lease, error) {
-				leases, err := a.Pool.Leases(ctx, o)
+				leases, err := a.Pool.Leases(ctx, "", o)
 				for i := range leases {
 					leases[i].Fresh = asked[o] > 1
 				}
@@ -197,7 +202,7 @@ func TestAllocatorCatchesEachFault(t *testing.T) {
 				if len(leases) == 0 {
 					return nil
 				}
-				return a.Pool.Release(ctx, leases[0].Owner)
+				return a.Pool.Release(ctx, "", leases[0].Owner)
 			}
 		},
 		"undo/keeps an address that has a new owner": func(a *brokenAllocator) { // frees the addresses of any owner
@@ -232,7 +237,7 @@ func TestAllocatorCatchesEachFault(t *testing.T) {
 		},
 		"requested/again": func(a *brokenAllocator) { // is taken, by itself
 			a.allocate = func(ctx context.Context, o ipam.Owner, opts ipam.Options) ([]ipam.Lease, error) {
-				held, _ := a.Pool.Leases(ctx, o)
+				held, _ := a.Pool.Leases(ctx, "", o)
 				if len(opts.Requested) == 1 && slices.Contains(addressesOf(held), opts.Requested[0]) {
 					return nil, ipam.ErrTaken
 				}
@@ -244,7 +249,7 @@ func TestAllocatorCatchesEachFault(t *testing.T) {
 			a.allocate = func(ctx context.Context, o ipam.Owner, opts ipam.Options) ([]ipam.Lease, error) {
 				if slices.Contains(opts.Requested, addr("10.1.0.1")) {
 					a.put("10.1.0.1", o)
-					return a.Pool.Leases(ctx, o)
+					return a.Pool.Leases(ctx, "", o)
 				}
 				return a.Pool.Allocate(ctx, o, opts)
 			}
@@ -270,7 +275,7 @@ func TestAllocatorCatchesEachFault(t *testing.T) {
 			a.allocate = func(ctx context.Context, o ipam.Owner, opts ipam.Options) ([]ipam.Lease, error) {
 				leases, err := a.Pool.Allocate(ctx, o, opts)
 				if errors.Is(err, ipam.ErrHeld) {
-					_ = a.Pool.Release(ctx, o)
+					_ = a.Pool.Release(ctx, "", o)
 				}
 				return leases, err
 			}
@@ -282,25 +287,25 @@ func TestAllocatorCatchesEachFault(t *testing.T) {
 				if n > 5 {
 					return nil
 				}
-				return a.Pool.Release(ctx, o)
+				return a.Pool.Release(ctx, "", o)
 			}
 		},
 		"del/of an owner without leases is nil": func(a *brokenAllocator) {
 			a.release = func(ctx context.Context, o ipam.Owner) error {
-				if held, _ := a.Pool.Leases(ctx, o); len(held) == 0 {
+				if held, _ := a.Pool.Leases(ctx, "", o); len(held) == 0 {
 					return boom
 				}
-				return a.Pool.Release(ctx, o)
+				return a.Pool.Release(ctx, "", o)
 			}
 		},
 		"del/keeps the leases of other owners": func(a *brokenAllocator) { // compares the beginning of the name
 			a.release = func(ctx context.Context, o ipam.Owner) error {
-				return errors.Join(a.Pool.Release(ctx, o), a.Pool.Release(ctx, owner(o.ContainerID+"a")))
+				return errors.Join(a.Pool.Release(ctx, "", o), a.Pool.Release(ctx, "", owner(o.ContainerID+"a")))
 			}
 		},
 		"leases/by ascending address, with their subnets": func(a *brokenAllocator) { // as host addresses
 			a.leases = func(ctx context.Context, o ipam.Owner) ([]ipam.Lease, error) {
-				leases, err := a.Pool.Leases(ctx, o)
+				leases, err := a.Pool.Leases(ctx, "", o)
 				for i, l := range leases {
 					leases[i].Address = netip.PrefixFrom(l.Address.Addr(), l.Address.Addr().BitLen())
 				}
@@ -317,30 +322,33 @@ func TestAllocatorCatchesEachFault(t *testing.T) {
 				if !allocated {
 					return nil, boom
 				}
-				return a.Pool.Leases(ctx, o)
+				return a.Pool.Leases(ctx, "", o)
 			}
 		},
 		"gc/keeps valid leases and frees the rest": func(a *brokenAllocator) { // keeps all of a valid container
-			a.retain = func(ctx context.Context, valid []ipam.Owner) error {
+			a.retain = func(ctx context.Context, network string, valid []ipam.Owner) error {
 				for _, o := range valid {
 					valid = append(valid, ipam.Owner{ContainerID: o.ContainerID, IfName: "net1"})
 				}
-				return a.Pool.Retain(ctx, valid)
+				return a.Pool.Retain(ctx, network, valid)
 			}
 		},
 		"gc/an empty list frees everything": func(a *brokenAllocator) {
-			a.retain = func(ctx context.Context, valid []ipam.Owner) error {
+			a.retain = func(ctx context.Context, network string, valid []ipam.Owner) error {
 				if len(valid) == 0 {
 					return nil
 				}
-				return a.Pool.Retain(ctx, valid)
+				return a.Pool.Retain(ctx, network, valid)
 			}
+		},
+		"gc/keeps the leases of another network": func(a *brokenAllocator) {
+			a.retain = func(ctx context.Context, _ string, valid []ipam.Owner) error { return a.Pool.Retain(ctx, "", valid) }
 		},
 		"status/nil while every set has an address": func(a *brokenAllocator) { // one too early
 			a.status = func(ctx context.Context) error {
 				u, err := a.Pool.Usage(ctx)
 				if len(u.Sets) == 2 && u.Sets[1].Free() == 1 && u.Sets[0].Used == 2 {
-					if leases, _ := a.Pool.Leases(ctx, owner("c")); len(leases) == 0 {
+					if leases, _ := a.Pool.Leases(ctx, "", owner("c")); len(leases) == 0 {
 						return ipam.ErrExhausted
 					}
 				}
@@ -360,7 +368,7 @@ func TestAllocatorCatchesEachFault(t *testing.T) {
 		"usage/changes nothing": func(a *brokenAllocator) { // frees the leases of the first owner
 			a.usage = func(ctx context.Context) (ipam.Usage, error) {
 				u, err := a.Pool.Usage(ctx)
-				return u, errors.Join(err, a.Pool.Release(ctx, owner("a")))
+				return u, errors.Join(err, a.Pool.Release(ctx, "", owner("a")))
 			}
 		},
 	}

@@ -281,6 +281,20 @@ func checkRetainNone(t allocatorTrial) {
 	t.has(owner("b"))
 }
 
+func checkRetainNetwork(t allocatorTrial) {
+	_, err := t.allocator.Allocate(t.ctx, owner("a"), ipam.Options{Network: "blue"})
+	t.allocated(owner("a"), err)
+	red, err := t.allocator.Allocate(t.ctx, owner("b"), ipam.Options{Network: "red"})
+	t.allocated(owner("b"), err)
+
+	err = t.allocator.Retain(t.ctx, "blue", []ipam.Owner{owner("unknown")})
+	t.has(owner("b"), addressesOf(red)...)
+	if !errors.Is(err, errors.ErrUnsupported) {
+		t.note(err)
+		t.has(owner("a"))
+	}
+}
+
 func checkStatusFree(t allocatorTrial) {
 	t.ready()
 	for _, id := range []string{"a", "b"} {

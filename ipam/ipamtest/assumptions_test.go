@@ -50,8 +50,8 @@ func TestAllocatorVariesWhatCouldBeAssumed(t *testing.T) {
 			a.allocate = func(ctx context.Context, o ipam.Owner, opts ipam.Options) ([]ipam.Lease, error) {
 				return a.Pool.Allocate(ctx, short(o), opts)
 			}
-			a.release = func(ctx context.Context, o ipam.Owner) error { return a.Pool.Release(ctx, short(o)) }
-			a.leases = func(ctx context.Context, o ipam.Owner) ([]ipam.Lease, error) { return a.Pool.Leases(ctx, short(o)) }
+			a.release = func(ctx context.Context, o ipam.Owner) error { return a.Pool.Release(ctx, "", short(o)) }
+			a.leases = func(ctx context.Context, o ipam.Owner) ([]ipam.Lease, error) { return a.Pool.Leases(ctx, "", short(o)) }
 		}},
 	} {
 		t.Run(c.name, func(t *testing.T) {

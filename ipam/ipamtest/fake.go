@@ -113,27 +113,27 @@ func (f *Fake) Undo(ctx context.Context, leases []ipam.Lease) error {
 }
 
 // Release implements [ipam.Allocator].
-func (f *Fake) Release(ctx context.Context, o ipam.Owner) error {
+func (f *Fake) Release(ctx context.Context, network string, o ipam.Owner) error {
 	if err := f.begin(Release, o); err != nil {
 		return err
 	}
-	return f.pool.Release(ctx, o)
+	return f.pool.Release(ctx, network, o)
 }
 
 // Leases implements [ipam.Allocator].
-func (f *Fake) Leases(ctx context.Context, o ipam.Owner) ([]ipam.Lease, error) {
+func (f *Fake) Leases(ctx context.Context, network string, o ipam.Owner) ([]ipam.Lease, error) {
 	if err := f.begin(Leases, o); err != nil {
 		return nil, err
 	}
-	return f.pool.Leases(ctx, o)
+	return f.pool.Leases(ctx, network, o)
 }
 
 // Retain implements [ipam.Allocator].
-func (f *Fake) Retain(ctx context.Context, valid []ipam.Owner) error {
+func (f *Fake) Retain(ctx context.Context, network string, valid []ipam.Owner) error {
 	if err := f.begin(Retain, ipam.Owner{}); err != nil {
 		return err
 	}
-	return f.pool.Retain(ctx, valid)
+	return f.pool.Retain(ctx, network, valid)
 }
 
 // Status implements [ipam.Allocator].

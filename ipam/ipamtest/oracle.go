@@ -178,7 +178,7 @@ func (w *walk) release(o ipam.Owner) error {
 	for _, a := range w.model.owned(o) {
 		w.model.release(a)
 	}
-	return w.pools[w.current].Release(w.ctx, o)
+	return w.pools[w.current].Release(w.ctx, "", o)
 }
 
 func (w *walk) retain() error {
@@ -189,7 +189,7 @@ func (w *walk) retain() error {
 	w.note("retain %v", valid)
 
 	w.model.retain(valid)
-	return w.pools[w.current].Retain(w.ctx, valid)
+	return w.pools[w.current].Retain(w.ctx, "", valid)
 }
 
 // foreignReserve reserves without a pool, as another program does.
@@ -264,7 +264,7 @@ func (w *walk) usage() error {
 }
 
 func (w *walk) compareLeases(o ipam.Owner) error {
-	got, err := w.pools[w.current].Leases(w.ctx, o)
+	got, err := w.pools[w.current].Leases(w.ctx, "", o)
 	return errors.Join(err, same("Leases of "+o.String(), addressesOf(got), w.model.owned(o)))
 }
 

@@ -59,6 +59,10 @@ func storeRules() []storeRule {
 		{name: "next/in huge ranges", steps: checkNextHuge},
 		{name: "next/sees the changes of the same update", steps: checkNextInUpdate},
 
+		{name: "network/is kept for each address", steps: checkNetwork},
+		{name: "network/ends with the release", steps: checkNetworkReleased},
+		{name: "ended/never a reservation of this boot", steps: checkNotEnded},
+
 		{name: "update/returns the error and keeps the changes", steps: checkNoRollBack},
 		{name: "update/one at a time", steps: checkExclusive},
 		{name: "update/waits until the context ends", steps: checkWait},
@@ -206,6 +210,14 @@ func (tx reader) resting(first, last string, rested time.Time) (uint64, time.Tim
 	return n, oldest
 }
 
+// networkIs checks the network of an address. A store may say that it was unable to record it.
+func (tx reader) networkIs(text, want string) {
+	got, err := tx.Network(addr(text))
+	if !errors.Is(err, errors.ErrUnsupported) {
+		tx.note(err, expect(got == want, "network of %s: got %q, want %q", text, got, want))
+	}
+}
+
 // A writer has the steps inside an Update.
 type writer struct {
 	reader
@@ -219,6 +231,11 @@ func (tx writer) reserve(text string, o ipam.Owner) {
 }
 
 func (tx writer) release(text string, o ipam.Owner) { tx.note(tx.write.Release(addr(text), o)) }
+
+func (tx writer) reserveIn(network, text string, o ipam.Owner) {
+	tx.reserve(text, o)
+	tx.note(tx.write.SetNetwork(addr(text), network))
+}
 
 func record(text string, o ipam.Owner) ipam.Reservation {
 	return ipam.Reservation{Address: addr(text), Owner: o}

@@ -1,6 +1,7 @@
 package ipamtest
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"iter"
@@ -30,6 +31,8 @@ type brokenStore struct {
 	count   func(tx ipam.Tx, first, last netip.Addr) (uint64, error)
 	next    func(tx ipam.Tx, first, last netip.Addr, rested time.Time) (netip.Addr, error)
 	resting func(tx ipam.Tx, first, last netip.Addr, rested time.Time) (uint64, time.Time, error)
+	network func(tx ipam.Tx, addr netip.Addr) (string, error)
+	ended   func(tx ipam.Tx, first, last netip.Addr) (ipam.Reservation, error)
 	rest    func() time.Duration
 }
 
@@ -37,7 +40,7 @@ func newBrokenStore(rest time.Duration) *brokenStore {
 	m := ipam.NewMemory(ipam.MemoryOptions{Rest: rest})
 	s := &brokenStore{
 		Memory: m, reserve: ipam.Tx.Reserve, release: ipam.Tx.Release, setLast: ipam.Tx.SetLast,
-		get: ipam.Tx.Get, owned: ipam.Tx.Owned,
+		get: ipam.Tx.Get, owned: ipam.Tx.Owned, network: ipam.Tx.Network, ended: ipam.Tx.NextEnded,
 		all: ipam.Tx.All, count: ipam.Tx.Count, next: ipam.Tx.NextFree, resting: ipam.Tx.Resting, rest: m.Rest,
 	}
 	s.view = func(ctx context.Context, fn func(ipam.ReadTx) error) error {
@@ -98,6 +101,14 @@ func (t brokenTx) NextFree(first, last netip.Addr, rested time.Time) (netip.Addr
 
 func (t brokenTx) Resting(first, last netip.Addr, rested time.Time) (uint64, time.Time, error) {
 	return t.s.resting(t.Tx, first, last, rested)
+}
+
+func (t brokenTx) Network(a netip.Addr) (string, error) {
+	return t.s.network(t.Tx, a)
+}
+
+func (t brokenTx) NextEnded(first, last netip.Addr) (ipam.Reservation, error) {
+	return t.s.ended(t.Tx, first, last)
 }
 
 // holder returns the owner of an address in the correct store.
@@ -384,6 +395,26 @@ func TestStoreCatchesEachFault(t *testing.T) {
 					at = time.Now().Add(time.Minute)
 				}
 				return n, at, err
+			}
+		},
+		"network/is kept for each address": func(s *brokenStore) {
+			s.network = func(ipam.Tx, netip.Addr) (string, error) { return "", nil }
+		},
+		"network/ends with the release": func(s *brokenStore) {
+			left := map[netip.Addr]string{}
+			s.release = func(tx ipam.Tx, a netip.Addr, o ipam.Owner) error {
+				left[a], _ = tx.Network(a)
+				return tx.Release(a, o)
+			}
+			s.network = func(tx ipam.Tx, a netip.Addr) (string, error) {
+				name, err := tx.Network(a)
+				return cmp.Or(name, left[a]), err
+			}
+		},
+		"ended/never a reservation of this boot": func(s *brokenStore) {
+			s.ended = func(tx ipam.Tx, _, _ netip.Addr) (ipam.Reservation, error) {
+				all, err := collect(tx)
+				return all[0], err
 			}
 		},
 		"rest/reports that times are kept": func(s *brokenStore) { s.rest = func() time.Duration { return 0 } },

@@ -203,6 +203,36 @@ func checkNextInUpdate(t storeTrial) {
 	})
 }
 
+func checkNetwork(t storeTrial) {
+	t.update(func(tx writer) {
+		tx.reserveIn("blue", "10.1.0.7", owner("a"))
+		tx.reserveIn("red", "fd00::7", owner("a"))
+		tx.reserve("10.1.0.8", owner("b"))
+	})
+
+	t.view(func(tx reader) {
+		tx.networkIs("10.1.0.7", "blue")
+		tx.networkIs("fd00::7", "red")
+		tx.networkIs("10.1.0.8", "")
+	})
+}
+
+func checkNetworkReleased(t storeTrial) {
+	t.update(func(tx writer) { tx.reserveIn("blue", "10.1.0.7", owner("a")) })
+	t.release("10.1.0.7", owner("a"))
+	t.reserve("10.1.0.7", owner("b"))
+	t.view(func(tx reader) { tx.networkIs("10.1.0.7", "") })
+}
+
+func checkNotEnded(t storeTrial) {
+	t.reserve("10.1.0.7", owner("a"))
+	t.view(func(tx reader) {
+		r, err := tx.NextEnded(addr("10.1.0.2"), addr("10.1.0.9"))
+		tx.note(err)
+		tx.expect(r == ipam.Reservation{}, "%s of %s counts as ended, want the zero Reservation", r.Address, r.Owner)
+	})
+}
+
 func checkNoRollBack(t storeTrial) {
 	boom := errors.New("boom")
 	err := t.store.Update(t.ctx, func(tx ipam.Tx) error {

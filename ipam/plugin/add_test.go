@@ -373,7 +373,7 @@ func TestAddUndo(t *testing.T) {
 			pool, err := ipam.NewPool(store, ipam.PoolOptions{}, ipam.RangeSet{{Subnet: netip.MustParsePrefix("10.1.0.0/24")}},
 				ipam.RangeSet{{Subnet: netip.MustParsePrefix("fd00:1::/64")}})
 			require.NoError(t, err)
-			leases, err := pool.Leases(t.Context(), ipam.Owner{ContainerID: "a", IfName: "eth0"})
+			leases, err := pool.Leases(t.Context(), "", ipam.Owner{ContainerID: "a", IfName: "eth0"})
 			require.NoError(t, err)
 			var left []string
 			for _, l := range leases {
@@ -439,7 +439,7 @@ func TestAddLoses(t *testing.T) {
 	}).Handler()
 	_, err = n.call(t, cni.CommandAdd, "a", n.config(`"subnet":"10.1.0.0/24"`))
 	plugintest.RequireCode(t, err, cni.CodeInvalidConfig)
-	leases, err := pool.Leases(t.Context(), ipam.Owner{ContainerID: "a", IfName: "eth0"})
+	leases, err := pool.Leases(t.Context(), "", ipam.Owner{ContainerID: "a", IfName: "eth0"})
 	require.NoError(t, err)
 	assert.Len(t, leases, 1)
 }

@@ -13,10 +13,10 @@
 //
 // # Sharing a pool
 //
-// Several networks can share that allocator: the DEL and GC of one keep the leases of the others, see
-// [ipam.WithNetwork]. So delete a network's pods before you rename it. A store of your own cannot record the network of
-// a lease, and neither can a file system without extended attributes. The plugin then remembers it only while its
-// process runs. In that case use Over, and open a store for each [cni.Request].Network.
+// Several networks can share that allocator: each call names its network, and the DEL and GC of one keep the leases of
+// the others. So delete a network's pods before you rename it. On a file system without extended attributes, package
+// hostlocal cannot record the network of a lease. Once a second network uses such a store, GC frees nothing and logs a
+// warning; use Over there, and open a store for each [cni.Request].Network.
 //
 // Several nodes can share a store if each pool has its node's name in [ipam.PoolOptions].Node, as in the example of
 // Over. The store must then keep Node and Pod of each [ipam.Owner]. You can introduce the name while pods run, but

@@ -58,7 +58,7 @@ func ExampleOver() {
 
 	o := ipam.Owner{ContainerID: "web", IfName: "eth0"}
 	pool, _ := ipam.NewPool(store, ipam.PoolOptions{}, ipam.RangeSet{{Subnet: netip.MustParsePrefix("10.1.0.0/24")}})
-	leases, err := pool.Leases(context.Background(), o)
+	leases, err := pool.Leases(context.Background(), "mynet", o)
 	fmt.Println(leases, err)
 	// Output:
 	// 10.1.0.2/24 <nil>

@@ -2,13 +2,14 @@ package plugin
 
 import (
 	"context"
+	"errors"
 	"fmt"
+	"log/slog"
 	"net/netip"
 	"os"
 	"path/filepath"
 	"strings"
 	"testing"
-	"testing/synctest"
 
 	"github.com/stretchr/testify/assert"
 	"github.com/stretchr/testify/require"
@@ -26,6 +27,7 @@ type sharedPool struct {
 	store   ipam.Store
 	pool    *ipam.Pool
 	handler cni.Handler
+	log     *slog.Logger
 }
 
 func newSharedPool(t *testing.T, store ipam.Store) *sharedPool {
@@ -33,7 +35,7 @@ func newSharedPool(t *testing.T, store ipam.Store) *sharedPool {
 		ipam.RangeSet{{Subnet: netip.MustParsePrefix("10.1.0.0/24")}},
 		ipam.RangeSet{{Subnet: netip.MustParsePrefix("fd00::/64")}})
 	require.NoError(t, err)
-	return &sharedPool{t, store, pool, New("test", pool).Handler()}
+	return &sharedPool{t: t, store: store, pool: pool, handler: New("test", pool).Handler()}
 }
 
 // restart replaces the plugin by one that remembers nothing.
@@ -52,7 +54,7 @@ func (p *sharedPool) call(command cni.Command, network, id string, valid ...stri
 		network, strings.Join(list, ","))
 
 	_, err := p.handler.Handle(p.t.Context(), cni.Invocation{
-		Command: command, ContainerID: id, IfName: "eth0", NetNS: "/proc/self/ns/net", Config: []byte(config),
+		Command: command, ContainerID: id, IfName: "eth0", NetNS: "/proc/self/ns/net", Config: []byte(config), Log: p.log,
 	})
 	assert.NoError(p.t, err)
 }
@@ -82,20 +84,14 @@ func (p *sharedPool) holds(ids ...string) {
 	assert.ElementsMatch(p.t, append(ids, ids...), holders)
 }
 
-// plainStore has only the methods of the interfaces, like a store of another project.
-type plainStore struct {
-	ipam.Store
-	viewing func() // may be nil
-}
+// A wrappedStore has only the methods of the interfaces, like a wrapper for metrics.
+type wrappedStore struct{ ipam.Store }
 
-func (s plainStore) View(ctx context.Context, fn func(ipam.ReadTx) error) error {
-	if s.viewing != nil {
-		s.viewing()
-	}
+func (s wrappedStore) View(ctx context.Context, fn func(ipam.ReadTx) error) error {
 	return s.Store.View(ctx, func(tx ipam.ReadTx) error { return fn(struct{ ipam.ReadTx }{tx}) })
 }
 
-func (s plainStore) Update(ctx context.Context, fn func(ipam.Tx) error) error {
+func (s wrappedStore) Update(ctx context.Context, fn func(ipam.Tx) error) error {
 	return s.Store.Update(ctx, func(tx ipam.Tx) error { return fn(struct{ ipam.Tx }{tx}) })
 }
 
@@ -108,18 +104,17 @@ func inDirectory(t *testing.T, dataDir, name string) ipam.Store {
 	return store
 }
 
-func ourStores() map[string]func(*testing.T) ipam.Store {
+func stores() map[string]func(*testing.T) ipam.Store {
 	return map[string]func(*testing.T) ipam.Store{
 		"memory":                inMemory,
+		"wrapped":               func(t *testing.T) ipam.Store { return wrappedStore{inMemory(t)} },
 		"directory of the pool": func(t *testing.T) ipam.Store { return inDirectory(t, t.TempDir(), "pool") },
 		"directory of blue":     func(t *testing.T) ipam.Store { return inDirectory(t, t.TempDir(), "blue") },
 	}
 }
 
 func TestGCKeepsTheLeasesOfOtherNetworks(t *testing.T) {
-	stores := ourStores()
-	stores["another project's"] = func(t *testing.T) ipam.Store { return plainStore{Store: inMemory(t)} }
-	for name, fresh := range stores {
+	for name, fresh := range stores() {
 		t.Run(name, func(t *testing.T) {
 			p := newSharedPool(t, fresh(t))
 			p.addWithoutNetwork("old")
@@ -140,8 +135,8 @@ func TestGCKeepsTheLeasesOfOtherNetworks(t *testing.T) {
 	}
 }
 
-func TestOurStoresRememberTheNetworks(t *testing.T) {
-	for name, fresh := range ourStores() {
+func TestStoresRememberTheNetworks(t *testing.T) {
+	for name, fresh := range stores() {
 		t.Run(name, func(t *testing.T) {
 			p := newSharedPool(t, fresh(t))
 			p.addWithoutNetwork("old")
@@ -158,7 +153,7 @@ func TestOurStoresRememberTheNetworks(t *testing.T) {
 			p.call(cni.CommandDel, "blue", "old")
 			p.holds("db")
 
-			require.NoError(t, p.pool.Retain(t.Context(), nil))
+			require.NoError(t, p.pool.Retain(t.Context(), "", nil))
 			p.holds()
 		})
 	}
@@ -195,18 +190,29 @@ func TestADirectoryCanBeRenamedWithItsNetwork(t *testing.T) {
 	p.holds()
 }
 
-func TestAnADDDuringTheGCOfAnotherNetwork(t *testing.T) {
-	synctest.Test(t, func(t *testing.T) {
-		proceed := make(chan struct{})
-		p := newSharedPool(t, plainStore{inMemory(t), func() { <-proceed }})
+// A store that cannot tell its networks apart must not cost a running pod its address, nor fail the runtime's GC.
+func TestGCIsSkippedWithoutRecordedNetworks(t *testing.T) {
+	p := newSharedPool(t, forgetfulStore{inMemory(t)})
+	var log strings.Builder
+	p.log = slog.New(slog.NewTextHandler(&log, nil))
+	p.add("blue", "lost")
+	p.add("red", "db")
 
-		go p.gc("blue")
-		synctest.Wait()
-		go p.add("red", "db")
-		synctest.Wait()
+	p.gc("blue")
+	p.holds("lost", "db")
+	assert.Equal(t, 1, strings.Count(log.String(), "level=WARN"))
 
-		close(proceed)
-		synctest.Wait()
-		p.holds("db")
-	})
+	p.call(cni.CommandDel, "red", "db")
+	p.holds("lost")
 }
+
+// A forgetfulStore says that it was unable to record the network of any lease.
+type forgetfulStore struct{ ipam.Store }
+
+func (s forgetfulStore) View(ctx context.Context, fn func(ipam.ReadTx) error) error {
+	return s.Store.View(ctx, func(tx ipam.ReadTx) error { return fn(forgetfulTx{tx}) })
+}
+
+type forgetfulTx struct{ ipam.ReadTx }
+
+func (forgetfulTx) Network(netip.Addr) (string, error) { return "", errors.ErrUnsupported }

@@ -29,12 +29,12 @@ type Open func(r *cni.Request[Config], sets []ipam.RangeSet) (ipam.Allocator, er
 // Plugin returns the plugin "cnikit-ipam", which keeps its leases in the directory
 // of the reference plugin, see package ipam/hostlocal.
 func Plugin() cni.Plugin[Config] {
-	return server{open: openHostLocal, ranges: configuredRanges}.plugin(Type) // each network has its own directory
+	return server{open: openHostLocal, ranges: configuredRanges, storePerNetwork: true}.plugin(Type)
 }
 
 // Over returns a plugin of the given type that serves the allocators of open.
 func Over(typ string, open Open) cni.Plugin[Config] {
-	return server{open: keepingNetworksApart(open), ranges: configuredRanges}.plugin(typ)
+	return server{open: open, ranges: configuredRanges}.plugin(typ)
 }
 
 func configuredRanges(_ context.Context, c Config) ([]ipam.RangeSet, error) { return c.RangeSets() }
@@ -52,7 +52,7 @@ func New(typ string, a ipam.Allocator) cni.Plugin[Config] {
 		}
 		return rangesOf(ctx, a)
 	}
-	return server{open: keepingNetworksApart(open), ranges: ranges}.plugin(typ)
+	return server{open: open, ranges: ranges}.plugin(typ)
 }
 
 // rangesOf returns the range sets that an allocator has found so far.
@@ -138,6 +138,17 @@ func withCNICode(err error) error {
 type server struct {
 	open   Open
 	ranges func(context.Context, Config) ([]ipam.RangeSet, error)
+
+	// storePerNetwork means that networks never share leases, so the leases need not record theirs.
+	storePerNetwork bool
+}
+
+// network returns the network for the calls of the allocator.
+func (s server) network(r *cni.Request[Config]) string {
+	if s.storePerNetwork {
+		return ""
+	}
+	return r.Network
 }
 
 // del frees the owner's addresses whatever the configuration is. Only then does it report too
@@ -147,7 +158,7 @@ func (s server) del(ctx context.Context, r *cni.Request[Config]) error {
 	if err != nil {
 		return err
 	}
-	if err := a.Release(ctx, owner(r)); err != nil {
+	if err := a.Release(ctx, s.network(r), owner(r)); err != nil {
 		return err
 	}
 
@@ -167,7 +178,13 @@ func (s server) gc(ctx context.Context, r *cni.Request[Config]) error {
 	for _, v := range r.Valid {
 		valid = append(valid, ipam.Owner{ContainerID: v.ContainerID, IfName: v.IfName})
 	}
-	return a.Retain(ctx, valid)
+
+	err = a.Retain(ctx, s.network(r), valid)
+	if errors.Is(err, errors.ErrUnsupported) && !s.storePerNetwork {
+		r.Log.Warn("GC is skipped, because it could free the leases of another network", "reason", err)
+		return nil
+	}
+	return err
 }
 
 // check compares the leases of the owner with the addresses of the previous result inside the
@@ -178,7 +195,7 @@ func (s server) check(ctx context.Context, r *cni.Request[Config]) error {
 		return err
 	}
 
-	leases, err := a.Leases(ctx, owner(r))
+	leases, err := a.Leases(ctx, s.network(r), owner(r))
 	if err != nil {
 		return err
 	}
@@ -251,6 +268,7 @@ func (s server) add(ctx context.Context, r *cni.Request[Config]) (*cni.Result, e
 		return nil, err
 	}
 
+	opts.Network = s.network(r)
 	leases, err := a.Allocate(ctx, owner(r), opts)
 	recordType(r, a, leases)
 	switch {
