@@ -37,7 +37,7 @@ type Client struct {
 	Vital bool
 
 	// Env names the environment variables that the agent gets besides the six CNI_ variables of the
-	// specification, such as TRACEPARENT.
+	// specification and the trace context, TRACEPARENT and TRACESTATE.
 	Env []string
 
 	// Versions is the answer to VERSION, which does not need the agent. Default [cni.SupportedVersions].

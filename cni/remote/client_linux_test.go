@@ -28,20 +28,20 @@ func TestOnlyAllowedVariablesCross(t *testing.T) {
 	stop := start(t, c, server.Server{Plugin: r})
 	inv := invocation(add, "a", "\n \"n\": 123456789012345678901234567890, \"s\": \"<ü>\"")
 	inv.Args, inv.Path = "A=b c&d=%+\r\n;B=\xff", []string{"/a", "/b c"}
-	inv.Env = []string{"SECRET=1", "CNI_NETNS_OVERRIDE=1", "TRACEPARENT=00"}
+	inv.Env = []string{"SECRET=1", "CNI_NETNS_OVERRIDE=1", "TRACEPARENT=00", "TRACESTATE=a=1,b=2", "BAGGAGE=c=3"}
 	out, err := remote.Handler(c.Socket).Handle(t.Context(), inv)
 	require.NoError(t, err)
 	require.Equal(t, result, string(out))
 	want := inv
-	want.Env = nil
+	want.Env = []string{"TRACEPARENT=00", "TRACESTATE=a=1,b=2"}
 	require.Equal(t, want, r.invocations()[0])
 
 	stop()
 	start(t, c, server.Server{Plugin: r, Path: []string{"/host/bin"}, Env: []string{"PATH=/bin"}})
-	c.Env = []string{"TRACEPARENT"}
+	c.Env = []string{"BAGGAGE", "TRACEPARENT"}
 	_, err = c.Handler().Handle(t.Context(), inv)
 	require.NoError(t, err)
-	want.Env, want.Path = []string{"TRACEPARENT=00", "PATH=/bin"}, []string{"/host/bin"}
+	want.Env, want.Path = append(want.Env, "BAGGAGE=c=3", "PATH=/bin"), []string{"/host/bin"}
 	require.Equal(t, want, r.invocations()[1])
 }
 

@@ -88,10 +88,11 @@ func readDuration(value json.RawMessage, d *time.Duration) bool {
 	return err == nil && *d > 0
 }
 
-// filterEnv returns the environment variables that the agent may get.
+// filterEnv returns the environment variables that the agent may get. libcni passes the W3C trace context in two
+// variables, which belong together. Its third, BAGGAGE, can hold any data of the caller, so it needs an entry in Env.
 func (c Client) filterEnv(env []string) []string {
 	return slices.DeleteFunc(slices.Clone(env), func(entry string) bool {
 		name, _, _ := strings.Cut(entry, "=")
-		return !slices.Contains(c.Env, name)
+		return name != "TRACEPARENT" && name != "TRACESTATE" && !slices.Contains(c.Env, name)
 	})
 }

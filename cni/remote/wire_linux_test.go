@@ -63,7 +63,6 @@ func conversation() []step {
 // play runs the step in this version's plugin, and returns the request that answer got.
 func (s step) play(t *testing.T, answer func(request string) string) string {
 	c := newClient(t)
-	c.Env = []string{"TRACEPARENT"}
 	request := answerOnce(t, c, answer)
 	out, err := s.service(c).Handle(t.Context(), s.inv)
 	if s.code != 0 {
