@@ -16,6 +16,7 @@ import (
 	"github.com/cnikit/cnikit/datapath"
 	"github.com/cnikit/cnikit/datapath/attach"
 	"github.com/cnikit/cnikit/datapath/datapathtest"
+	"github.com/cnikit/cnikit/datapath/internal/bpf"
 )
 
 func TestActivateAsOne(t *testing.T) {
@@ -163,10 +164,12 @@ func TestOwnLoader(t *testing.T) {
 // Parsing the kernel's BTF for each pod would cost many times more than the rest of its load.
 func TestLoadsShareTheKernelsTypes(t *testing.T) {
 	cacheOf := func(own *btf.Cache) (used *btf.Cache) {
+		var options ebpf.CollectionOptions
+		*bpf.CacheOf(&options) = own
 		must(temporary(t).Load(bare(t, single(ebpf.SchedCLS, "tcx", tcx.guard(-1))), attach.LoadOptions{
-			Collection: ebpf.CollectionOptions{Cache: own},
+			Collection: options,
 			Loader: func(spec *ebpf.CollectionSpec, o ebpf.CollectionOptions) (*ebpf.Collection, error) {
-				used = o.Cache
+				used = *bpf.CacheOf(&o)
 				return ebpf.NewCollectionWithOptions(spec, o)
 			},
 		}))(t)

@@ -15,7 +15,7 @@ import (
 // with the whole log. Without the permission to load eBPF programs the test is skipped, or fails if CI=true.
 func Load(t testing.TB, spec *ebpf.CollectionSpec) *ebpf.Collection {
 	t.Helper()
-	collection, err := ebpf.NewCollectionWithOptions(spec, ebpf.CollectionOptions{Cache: bpf.KernelTypes()})
+	collection, err := ebpf.NewCollectionWithOptions(spec, bpf.WithKernelTypes(ebpf.CollectionOptions{}))
 	if err != nil {
 		var refused *ebpf.VerifierError
 		if errors.As(err, &refused) {

@@ -104,7 +104,7 @@ func openMap(o *wire.Object) (m *ebpf.Map, err error) {
 func (l *Loaded) Load(spec *ebpf.CollectionSpec, replacements map[string]*ebpf.Map) error {
 	rest := withoutVariables(spec)
 	rest.Programs = tailCalled(spec)
-	options := ebpf.CollectionOptions{MapReplacements: replacements, Cache: bpf.KernelTypes()}
+	options := bpf.WithKernelTypes(ebpf.CollectionOptions{MapReplacements: replacements})
 	c, err := ebpf.NewCollectionWithOptions(rest, options)
 	if err != nil {
 		return bpf.WithReason(err)

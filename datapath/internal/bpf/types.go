@@ -2,6 +2,7 @@ package bpf
 
 import (
 	"os"
+	"reflect"
 	"slices"
 	"sync"
 
@@ -16,10 +17,32 @@ var kernelTypes typeCache
 // for each program with a CO-RE relocation or a kfunc. Call it for each load instead of keeping the result.
 func KernelTypes() *btf.Cache { return kernelTypes.get("/sys/kernel/btf") }
 
-// NewProgram is [ebpf.NewProgram] with [KernelTypes], which the library accepts only for a collection.
+// WithKernelTypes returns the options with the cache of [KernelTypes], unless they have their own.
+func WithKernelTypes(o ebpf.CollectionOptions) ebpf.CollectionOptions {
+	if cache := CacheOf(&o); *cache == nil {
+		*cache = KernelTypes()
+	}
+	return o
+}
+
+// CacheOf returns the address of the options' BTF cache. The field is in CollectionOptions up to cilium/ebpf v0.22, and
+// in ProgramOptions after that. Importers choose the version, so naming the field would break the build for some.
+func CacheOf(o *ebpf.CollectionOptions) **btf.Cache {
+	field := reflect.ValueOf(&o.Programs).Elem().FieldByName("Cache")
+	if !field.IsValid() {
+		field = reflect.ValueOf(o).Elem().FieldByName("Cache")
+	}
+
+	if !field.IsValid() || field.Type() != reflect.TypeFor[*btf.Cache]() {
+		return new(*btf.Cache) // it has changed again, and loads without a cache are only slower
+	}
+	return field.Addr().Interface().(**btf.Cache)
+}
+
+// NewProgram is [ebpf.NewProgram] with [KernelTypes], which cilium/ebpf v0.22 accepts only for a collection.
 func NewProgram(spec *ebpf.ProgramSpec) (*ebpf.Program, error) {
 	single := &ebpf.CollectionSpec{Programs: map[string]*ebpf.ProgramSpec{spec.Name: spec}}
-	c, err := ebpf.NewCollectionWithOptions(single, ebpf.CollectionOptions{Cache: KernelTypes()})
+	c, err := ebpf.NewCollectionWithOptions(single, WithKernelTypes(ebpf.CollectionOptions{}))
 	if err != nil {
 		return nil, WithReason(err)
 	}
