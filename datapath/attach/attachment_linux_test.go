@@ -57,7 +57,7 @@ func TestAnyNameWorks(t *testing.T) {
 	want := []string{long, "..", "a/b", "a:b", "a.b", "a%2Fb", "ü ß"}
 	for _, name := range want {
 		a := w.open(t, name)
-		require.NoError(t, errors.Join(failure(a.Apply(bare(t, spec), nil)), a.Close()))
+		require.NoError(t, errors.Join(failure(a.Apply(bare(t, spec), attach.Points{})), a.Close()))
 		assert.Len(t, w.open(t, name).Active().Collection.Maps, 3)
 	}
 	var got []string

@@ -45,7 +45,7 @@ func TestTimersStayOnlyWithTheirCodeAndMaps(t *testing.T) {
 	w := &wire{paths: paths{Root: bpffs(t)}}
 	a, first := w.open(t, "a"), limiter(t, "")
 	plan := hooked(t, limitHook("acme", "limit", first))
-	requireRefills(t, must(a.Apply(plan, nil))(t).Collection.Programs["p"])
+	requireRefills(t, must(a.Apply(plan, attach.Points{}))(t).Collection.Programs["p"])
 	require.NoError(t, a.Close())
 	a = w.open(t, "a")
 

@@ -208,7 +208,8 @@ func TestVariablesAreKeptByName(t *testing.T) {
 	t.Parallel()
 	w := &wire{paths: paths{Root: bpffs(t)}}
 	a := w.open(t, "a")
-	must(a.Apply(bare(t, withVariables(withMap(cell("")), map[string]byte{"count": 0, "limit": 5, "mode": 0})), nil))(t)
+	first := withVariables(withMap(cell("")), map[string]byte{"count": 0, "limit": 5, "mode": 0})
+	must(a.Apply(bare(t, first), attach.Points{}))(t)
 	require.NoError(t, a.Close())
 
 	a = w.open(t, "a")
@@ -331,7 +332,7 @@ func applySubjects(t *testing.T, a *attach.Attachment, spec *ebpf.CollectionSpec
 		}
 	}
 	plan := must(datapath.NewPlan(spec, hooks, datapath.Options{}))(t)
-	c := must(a.Apply(plan, nil))(t).Collection
+	c := must(a.Apply(plan, attach.Points{}))(t).Collection
 	for _, s := range subjects {
 		h := s.hooks[0]
 		m := c.Maps[plan.Maps(h.Entrypoint, h.Owner, h.Name)["state"]]

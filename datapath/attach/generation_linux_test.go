@@ -105,7 +105,7 @@ func TestMapsAreCarriedOver(t *testing.T) {
 		a := w.open(t, "a")
 		defer a.Close()
 		g := must(a.Load(bare(t, spec), o))(t)
-		require.NoError(t, g.Activate(nil))
+		require.NoError(t, g.Activate(attach.Points{}))
 		for name, m := range g.Collection.Maps {
 			id, _ := must(m.Info())(t).ID()
 			if id == ids[name] {

@@ -46,7 +46,7 @@ func TestHandlesLeaveThePinsAlone(t *testing.T) {
 	}
 
 	a, plan := w.open(t, "a"), bare(t, withMap(hash(4, structOf("stats", "packets", "bytes"))))
-	useAll("of the first generation", must(a.Apply(plan, nil))(t).Collection)
+	useAll("of the first generation", must(a.Apply(plan, attach.Points{}))(t).Collection)
 	require.NoError(t, a.Close())
 
 	a = w.open(t, "a")

@@ -50,7 +50,7 @@ func TestOrphansDataOutlastsGenerationsWithoutPoints(t *testing.T) {
 				g := must(a.Load(plan, o))(t)
 				require.NoError(t, g.Collection.Maps["state"].Put(uint32(2), uint64(2)))
 				if way != "only loaded" {
-					require.NoError(t, errors.Join(g.Activate(nil), attach.Retire(a)))
+					require.NoError(t, errors.Join(g.Activate(attach.Points{}), attach.Retire(a)))
 				} else if pinning == ebpf.PinNone {
 					delete(want, 2)
 				}
@@ -79,7 +79,7 @@ func TestAdviceKeepsAQueueAfterAGenerationWithoutPoints(t *testing.T) {
 	spec := withState(&ebpf.MapSpec{Name: "state", Type: ebpf.Queue, ValueSize: 4, MaxEntries: 1, Pinning: ebpf.PinByName})
 	w, a := orphanedState(t, spec, func(c *ebpf.Collection) error { return c.Maps["state"].Put(nil, uint32(7)) })
 	plan, o := bare(t, spec), pinsIn(w.Root)
-	must(a.ApplyWith(plan, nil, o))(t)
+	must(a.ApplyWith(plan, attach.Points{}, o))(t)
 
 	a = w.restart(t, a)
 	require.ErrorContains(t, failure(a.ApplyWith(plan, w.points(clsact), o)), "detach the attachment, remove")
@@ -116,7 +116,7 @@ func TestOrphansDataIsInheritedOnce(t *testing.T) {
 	setRule(t, must(a.Apply(plan, attach.Points{w.filter(1): "clsact", w.point(clsact): "clsact"}))(t).Collection)
 
 	a = w.losePins(t, a)
-	rules := must(a.Apply(plan, nil))(t).Collection.Maps["rules"]
+	rules := must(a.Apply(plan, attach.Points{}))(t).Collection.Maps["rules"]
 	require.NoError(t, a.Add(w.filter(1), "clsact"))
 	require.EqualValues(t, 1, lookup[uint32](t, rules, 0))
 	require.NoError(t, rules.Put(uint32(0), uint32(0)))
@@ -145,7 +145,7 @@ func TestOrphanLeavesAloneAPinnedMapThatOthersUse(t *testing.T) {
 	w, a := orphanedState(t, spec, putOne)
 	plan, o := bare(t, spec), pinsIn(w.Root)
 
-	other := must(w.open(t, "b").ApplyWith(plan, nil, o))(t).Collection
+	other := must(w.open(t, "b").ApplyWith(plan, attach.Points{}, o))(t).Collection
 	require.NoError(t, other.Programs["clsact"].BindMap(other.Maps["state"]))
 	require.NoError(t, other.Maps["state"].Put(uint32(2), uint64(2)))
 

@@ -34,8 +34,15 @@ func TestEveryWayKeepsAnOrphansRule(t *testing.T) {
 			require.Error(t, g.Activate(w.failing(w.points(clsact))))
 			require.NoError(t, g.Activate(w.points(clsact)))
 		},
+		"after nil was refused": func(t *testing.T, w *wire, a *attach.Attachment, load func() *attach.Generation) {
+			g := load()
+			require.ErrorContains(t, g.Activate(nil), "pass all points")
+			require.ErrorContains(t, failure(a.Apply(bare(t, firewall(clsact)), nil)), "pass all points")
+			require.Nil(t, a.Active())
+			require.NoError(t, g.Activate(w.points(clsact)))
+		},
 		"add": func(t *testing.T, w *wire, a *attach.Attachment, load func() *attach.Generation) {
-			require.NoError(t, load().Activate(nil))
+			require.NoError(t, load().Activate(attach.Points{}))
 			require.NoError(t, load().Activate(nil))
 			require.NoError(t, a.Add(w.point(clsact), "clsact"))
 		},
@@ -61,7 +68,7 @@ func TestEveryWayKeepsAnOrphansRule(t *testing.T) {
 func TestApplyFillsAnEmptyMapAtALostPin(t *testing.T) {
 	t.Parallel()
 	w, a := orphanedFirewall(t, pinnedFirewall())
-	other := must(w.open(t, "b").ApplyWith(bare(t, pinnedFirewall()), nil, pinsIn(w.Root)))(t)
+	other := must(w.open(t, "b").ApplyWith(bare(t, pinnedFirewall()), attach.Points{}, pinsIn(w.Root)))(t)
 
 	must(a.ApplyWith(bare(t, pinnedFirewall()), w.points(clsact), pinsIn(w.Root)))(t)
 	assert.True(t, w.guards(t, clsact))

@@ -120,7 +120,7 @@ func TestRandomSequencesKeepMasks(t *testing.T) {
 		w := &wire{paths: paths{Root: bpffs(t)}}
 		a := w.open(t, "a")
 		g, active := m.load(a)
-		require.NoError(t, g.Activate(nil))
+		require.NoError(t, g.Activate(attach.Points{}))
 
 		for range 30 {
 			indexes := m.rng.Perm(len(maskedInterfaces))

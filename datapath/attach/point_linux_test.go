@@ -80,7 +80,7 @@ func TestAnchorsWhileOthersChange(t *testing.T) {
 	if testenv.Everything(t) {
 		rounds = testenv.Scale(t, 50)
 	}
-	must(a.Apply(guarded(t), nil))(t)
+	must(a.Apply(guarded(t), attach.Points{}))(t)
 	var done atomic.Bool
 	var running sync.WaitGroup
 	defer running.Wait()

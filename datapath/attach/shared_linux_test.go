@@ -28,7 +28,7 @@ func pinnedStats(fields ...string) *ebpf.CollectionSpec {
 func countedStats(t *testing.T) (*wire, *attach.Attachment) {
 	w := &wire{paths: paths{Root: bpffs(t)}}
 	a := w.open(t, "a")
-	g := must(a.ApplyWith(bare(t, pinnedStats("packets", "bytes")), nil, pinsIn(w.Root)))(t)
+	g := must(a.ApplyWith(bare(t, pinnedStats("packets", "bytes")), attach.Points{}, pinsIn(w.Root)))(t)
 	require.NoError(t, g.Collection.Maps["state"].Put(uint32(0), [2]uint32{7, 7000}))
 	return w, a
 }
@@ -139,7 +139,7 @@ func TestMapKeepsItsDataWhenItGetsAPin(t *testing.T) {
 	t.Parallel()
 	w := &wire{paths: paths{Root: bpffs(t)}}
 	a := w.open(t, "a")
-	g := must(a.Apply(bare(t, withMap(hash(4, structOf("stats", "packets", "bytes")))), nil))(t)
+	g := must(a.Apply(bare(t, withMap(hash(4, structOf("stats", "packets", "bytes")))), attach.Points{}))(t)
 	require.NoError(t, g.Collection.Maps["state"].Put(uint32(0), [2]uint32{7, 7000}))
 
 	must(a.ApplyWith(bare(t, pinnedStats("packets", "bytes")), nil, pinsIn(w.Root)))(t)
@@ -158,7 +158,8 @@ func TestMapOfAHookKeepsItsDataWhenItsPinComesAndGoes(t *testing.T) {
 
 		hook := datapath.Hook{Owner: owner, Name: "h", Entrypoint: "e", Kind: datapath.Pre, Collection: code, Program: "p"}
 		plan := must(datapath.NewPlan(single(ebpf.SchedCLS, "e", exit(-1)), []datapath.Hook{hook}, datapath.Options{}))(t)
-		return must(a.ApplyWith(plan, nil, pinsIn(w.Root)))(t).Collection.Maps[plan.Maps("e", owner, "h")["state"]]
+		g := must(a.ApplyWith(plan, attach.Points{}, pinsIn(w.Root)))(t)
+		return g.Collection.Maps[plan.Maps("e", owner, "h")["state"]]
 	}
 	require.NoError(t, apply("acme", ebpf.PinNone).Put(uint32(0), [2]uint32{7, 7000}))
 

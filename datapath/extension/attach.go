@@ -32,8 +32,9 @@ type Attachment struct {
 	// and with the real names if it fails or wants no hooks. Status and pins use the real names.
 	Aliases map[string]string
 
-	// Points are all hook points; nil keeps the current ones. Without NetNS, a point is in the network namespace of the
-	// process. If an interface is recreated with the same name, the host attaches the programs to the new one.
+	// Points are all hook points; nil keeps the current ones, which are none if the pins were lost while no host ran.
+	// Without NetNS, a point is in the network namespace of the process. If an interface is recreated with the same name,
+	// the host attaches the programs to the new one.
 	Points attach.Points
 
 	Plan datapath.Options   // the host sets Features and WithoutRefused

@@ -184,6 +184,9 @@ func (l *load) activate(plan *datapath.Plan, g *attach.Generation) error {
 	if l.attachment.requested {
 		points = l.attachment.want.Points
 	}
+	if points == nil && l.attachment.active() == nil { // the caller only wants the programs loaded
+		points = attach.Points{}
+	}
 
 	if err := l.bindEntries(g); err != nil {
 		return err
