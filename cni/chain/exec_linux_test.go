@@ -2,6 +2,7 @@ package chain
 
 import (
 	"context"
+	"encoding/json"
 	"errors"
 	"fmt"
 	"io"
@@ -266,4 +267,14 @@ func TestVersionsAreRemembered(t *testing.T) {
 	expect("1.1.0", true, "the plugin refused the version")
 	k.Executor = cni.Executors{cni.Builtin{"scripted-a": handler{k, "scripted-a", supports("0.4.0")}}, cni.Exec{}}
 	expect("0.4.0", true, "a built-in plugin hides the file")
+
+	k.Executor = struct{ cni.Executor }{k.Executor}
+	stored := readAnswer(k.answerFile("scripted-a"))
+	require.NotZero(t, stored.Runtime)
+	stored.Runtime = stored.Executable // any other program
+	data, err := json.Marshal(stored)
+	require.NoError(t, err)
+	require.NoError(t, os.WriteFile(k.answerFile("scripted-a"), data, 0o600))
+	expect("0.4.0", true, "a new release has the plugin built in, behind a wrapper")
+	expect("0.4.0", false, "the same release")
 }

@@ -45,8 +45,9 @@ func common(a, b []string) []string {
 // and "delegate" plugins lower the version but never cause that error, because their caller may have them built in.
 // A plugin that does not answer is ignored, and plugins are not asked if the list has only one version.
 //
-// On Linux, answers stay in the cache directory until the plugin's file in Path changes or the plugin refuses a
-// version. Built-in plugins, and plugins without such a file, are asked every time.
+// On Linux, answers stay in the cache directory until the plugin's file in Path or the calling program changes, or the
+// plugin refuses a version. Plugins without such a file are asked every time, and so are built-in plugins, unless an
+// Executor of your own wraps them.
 func (r Runner) Negotiate(ctx context.Context, l *List) (string, error) {
 	if err := checkList(l); err != nil {
 		return "", fmt.Errorf("negotiate version: %w", err)
@@ -122,6 +123,10 @@ func (x run) versionsOr(ctx context.Context, plugin string, assumed []string) []
 type answer struct {
 	Executable disk.Identity `json:"executable"`
 	Versions   []string      `json:"supportedVersions"`
+
+	// Runtime is the program that asked. An Executor that wraps a cni.Builtin hides it from us, so the answer may
+	// have come from that program instead of the file.
+	Runtime disk.Identity `json:"runtime"`
 }
 
 func (r Runner) answerFile(plugin string) string {
@@ -135,10 +140,8 @@ func (x run) versions(ctx context.Context, plugin string) ([]string, error) {
 		return x.askVersions(ctx, plugin)
 	}
 
-	var stored answer
-	path := x.answerFile(plugin)
-	if data, err := os.ReadFile(path); err == nil && json.Unmarshal(data, &stored) == nil && stored.Executable == id &&
-		len(stored.Versions) > 0 {
+	path, program := x.answerFile(plugin), runningProgram()
+	if stored := readAnswer(path); stored.Executable == id && stored.Runtime == program && len(stored.Versions) > 0 {
 		return stored.Versions, nil
 	}
 
@@ -147,7 +150,7 @@ func (x run) versions(ctx context.Context, plugin string) ([]string, error) {
 		return nil, err
 	}
 
-	data, _ := json.Marshal(answer{id, versions}) // numbers and strings always encode
+	data, _ := json.Marshal(answer{id, versions, program}) // numbers and strings always encode
 	if err = makeDir(filepath.Dir(path)); err == nil {
 		err = writeFile(path, data)
 	}
@@ -155,6 +158,24 @@ func (x run) versions(ctx context.Context, plugin string) ([]string, error) {
 		x.Log.Warn("cannot cache the plugin's VERSION response", "plugin", plugin, "error", err)
 	}
 	return versions, nil
+}
+
+// readAnswer returns the zero answer if the file is missing or damaged.
+func readAnswer(path string) answer {
+	var stored answer
+	data, err := os.ReadFile(path)
+	if err != nil || json.Unmarshal(data, &stored) != nil {
+		return answer{}
+	}
+	return stored
+}
+
+// runningProgram returns the identity of this process's executable, or the zero Identity.
+func runningProgram() (id disk.Identity) {
+	if info, err := os.Stat("/proc/self/exe"); err == nil {
+		id, _ = disk.Identify(info)
+	}
+	return id
 }
 
 // forgetVersions removes the stored answers of plugins and their delegates. The versions of a script or a shim can
