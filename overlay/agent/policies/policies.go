@@ -11,8 +11,8 @@
 // A waiting ADD fails after 5 seconds if the agent is down, 6 seconds if the API server is, and 20 seconds if the pod's
 // rules do not reach the kernel. DEL never needs the agent, and STATUS, CHECK and GC need it only with -serve=notices.
 // A pod that starts without the agent is recorded, so a later policy isolates it even before the kubelet reports it.
-// If the agent cannot create its socket, pods of namespaces with policies wait; the others start if the gate file is
-// writable or no policy exists.
+// If the agent cannot create its socket, pods of namespaces that may have policies wait; the others start if the gate
+// file is writable or no policy exists.
 //
 // An agent that starts without the API server stops auditing removed namespaces at once, except for broadcast,
 // multicast and link-local packets. Other changes of audit mode wait for its first lists.
