@@ -53,7 +53,9 @@ func namespacesNamed(names ...string) (all []policy.Namespace) {
 	return all
 }
 
-func policyIn(namespace string) policy.Policy { return policy.Policy{Namespace: namespace, Name: "deny"} }
+func policyIn(namespace string) policy.Policy {
+	return policy.Policy{Namespace: namespace, Name: "deny"}
+}
 
 func failedWatch(resource string) error {
 	return reconcile.Finding{Code: codes.APIUnreachable, Subject: resource, Message: "watch " + resource}

@@ -21,7 +21,8 @@ const noticesType = "cnikit-notices"
 //
 // It reports each pod to the node agent, as [remote.Client.GatedNotices] does. While the agent is down, pods of
 // namespaces that may have policies wait; for the others it calls [Guard.Release] and [Guard.Restrict] itself. It
-// refuses a pod without such a pair if its namespace may have policies.
+// refuses a pod without such a pair if its namespace may have policies. DEL leaves the link's anti-spoofing rules to
+// the agent, which removes them when it runs again.
 //
 // When the agent of package overlay/agent needs notices, it adds an "agent" object with its socket to the plugin's
 // configuration. Without a socket, the plugin only passes the previous result on. The agent recognizes the plugin by

@@ -166,10 +166,11 @@ func TestNoticesForAPodWithoutALinkToTheNode(t *testing.T) {
 	require.NoError(t, err, "an audit refuses nothing")
 }
 
-// Package remote runs the kit with an agent.
+// Package remote runs the kit with an agent. The kit's containers are trusted here, because anti-spoofing rules belong
+// to the agent: it checks them, and removes those of deleted pods.
 func TestNoticesConformWithoutAnAgent(t *testing.T) {
 	socket := filepath.Join(t.TempDir(), "a", "s")
-	require.NoError(t, remote.Gate{}.Write(socket))
+	require.NoError(t, remote.Gate{Trusted: []string{""}}.Write(socket))
 	for name, agent := range map[string]string{"idle": `{}`, "gate": fmt.Sprintf(`{"socket": %q, "gate": true}`, socket)} {
 		t.Run(name, func(t *testing.T) {
 			options := cnitest.Options{Strict: true}

@@ -180,7 +180,7 @@ func (c Config) Unsupported(s State) error {
 func (c Config) Unplanned(s State) reconcile.Finding {
 	migrate := "deploy with the preset from-flannel.yaml, which sets flannel=beside"
 	if s.Conflist == nil || c.Unsupported(s) != nil {
-		migrate = "drain the nodes, as k3s, Canal and backends other than vxlan and host-gw require"
+		migrate = "drain the nodes, because k3s, Canal and backends other than vxlan and host-gw cannot migrate live"
 	}
 
 	return reconcile.Finding{
