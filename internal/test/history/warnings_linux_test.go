@@ -2,6 +2,7 @@ package history
 
 import (
 	"maps"
+	"net/netip"
 	"os"
 	"regexp"
 	"slices"
@@ -131,6 +132,8 @@ func (n *node) explains(line string) bool {
 		return n.mayHave(callsWorkAFight)
 	case strings.Contains(line, "reported a conflict (patch pods"):
 		return n.mayHave(warnsOfReplacedPod)
+	case strings.Contains(line, codes.UntranslatedClient) && n.namesStrandedPod(line):
+		return true
 	}
 
 	for f := range n.faults {
@@ -139,4 +142,14 @@ func (n *node) explains(line string) bool {
 		}
 	}
 	return false
+}
+
+// namesStrandedPod reports whether a text has the IP of a pod from the node's former Pod CIDRs, which the node takes
+// for a routed client. It needs history.mu.
+func (n *node) namesStrandedPod(text string) bool {
+	words := strings.FieldsFunc(text, func(r rune) bool { return strings.ContainsRune(" ,;", r) })
+	return slices.ContainsFunc(n.h.sandboxes, func(s *sandbox) bool {
+		named := func(ip netip.Addr) bool { return slices.Contains(words, ip.String()) }
+		return s.stranded && s.node() == n && slices.ContainsFunc(s.ips, named)
+	})
 }
