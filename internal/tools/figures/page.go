@@ -22,7 +22,13 @@ func parse(output string) *results {
 	for line := range strings.Lines(output) {
 		if m := result.FindStringSubmatch(line); m != nil {
 			r.metrics[m[1]] = parseMetrics(strings.Fields(m[2]))
-		} else if key, value, ok := strings.Cut(line, ": "); ok {
+			continue
+		}
+
+		// The page describes the machine of the full run. A table of instruction counts can be repeated on any other.
+		key, value, ok := strings.Cut(line, ": ")
+		isLaterCPU := key == "cpu" && r.config[key] != ""
+		if ok && !isLaterCPU {
 			r.config[key] = strings.TrimSpace(value)
 		}
 	}
