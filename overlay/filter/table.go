@@ -28,12 +28,15 @@ type tableConfig struct {
 	authenticated bool // tunnel verifies its senders, so pods may use its port
 	secondPort    int  // of another authenticated tunnel; 0: none
 
-	podCIDRs []netip.Prefix // of this node
+	// podCIDRs has the Pod CIDRs of this node.
+	podCIDRs []netip.Prefix
 
 	// sealed means that the packets of other nodes' pods arrive only through an encrypted and authenticated device.
-	sealed           bool
-	podRanges        []netip.Prefix // of the cluster
-	keepsSomeSources bool           // some unicast destinations are exempt from masquerading
+	sealed bool
+	// podRanges has the pod ranges of the whole cluster. It is set only if sealed is true.
+	podRanges []netip.Prefix
+
+	keepsSomeSources bool // some unicast destinations are exempt from masquerading
 
 	hasConntrack bool // the rules may read conntrack entries, which would otherwise turn it on
 

@@ -65,9 +65,12 @@ type gate struct {
 	pods     localPods
 	attached map[string]policy.Attachment // by ID
 
-	namespaces     nameSet // nil until they are listed
-	open           nameSet // those known to have no policy; while it is nil, all that are not gated count as open
-	missesPolicies bool    // a watch of policies has failed
+	// namespaces has all namespaces of the cluster. It is nil until they are listed.
+	namespaces nameSet
+	// open has the namespaces that are known to have no policy. While it is nil, all that are not gated count as open.
+	open nameSet
+	// missesPolicies is true while a watch of policies is failing.
+	missesPolicies bool
 	scheduled      *scheduledPods
 
 	restricted  map[string]guard.Link // last written to the anti-spoofing tables
