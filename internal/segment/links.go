@@ -1,0 +1,73 @@
+// Package segment names the links of layer 2 segments. The agent creates them, the bridge plugin attaches pods to them,
+// and nftables rules match them, so all three must agree. Nodes keep these names across releases.
+package segment
+
+import (
+	"crypto/sha256"
+	"encoding/base32"
+	"strconv"
+	"strings"
+)
+
+// A link's name has 15 characters: two for its kind, three for its network and ten for its segment.
+const (
+	bridgeKind, deviceKind = "sb", "sv"
+	networkLength          = 3
+	segmentLength          = 10
+)
+
+// firstGroup begins the range of link groups that mark segments. Each network has one of 2^15.
+const firstGroup = 0x5e600000
+
+// Links names the links of one network's segments.
+type Links struct{ network string }
+
+// Of returns the names for a network.
+func Of(network string) Links { return Links{digest(network, networkLength)} }
+
+// digest returns the start of a text's hash, in digits and the letters a to v.
+func digest(text string, length int) string {
+	sum := sha256.Sum256([]byte(text))
+	return strings.ToLower(base32.HexEncoding.EncodeToString(sum[:])[:length])
+}
+
+// Bridge returns the name of a segment's bridge. It doesn't depend on the VNI, so a VNI that passes to another segment
+// takes no ports with it.
+func (l Links) Bridge(segment string) string {
+	return l.BridgePrefix() + digest(segment, segmentLength)
+}
+
+// Device returns the name of the VXLAN device on a segment's bridge.
+func (l Links) Device(bridge string) string {
+	return deviceKind + strings.TrimPrefix(bridge, bridgeKind)
+}
+
+// BridgePrefix returns what the names of all bridges begin with.
+func (l Links) BridgePrefix() string { return bridgeKind + l.network }
+
+// Group returns the link group of all bridges and their ports. Unlike an alias, a link can be created with it, and rules
+// can match it on any kernel.
+func (l Links) Group() uint32 {
+	number, _ := strconv.ParseUint(l.network, 32, 16)
+	return firstGroup + uint32(number)
+}
+
+// IsBridge reports whether the link with this name and group is the bridge of a segment, in any network.
+func IsBridge(name string, group uint32) bool {
+	rest, ok := strings.CutPrefix(name, bridgeKind)
+	return ok && len(rest) == networkLength+segmentLength && Links{rest[:networkLength]}.Group() == group
+}
+
+// PortName returns the alternative name by which a port records its bridge, so that it returns to no other one after
+// the bridge was deleted.
+func PortName(bridge, port string) string { return bridge + "-" + port }
+
+// BridgeOf returns the bridge that a port's alternative names record, or "".
+func (l Links) BridgeOf(altNames []string) string {
+	for _, name := range altNames {
+		if bridge, _, ok := strings.Cut(name, "-"); ok && strings.HasPrefix(bridge, l.BridgePrefix()) {
+			return bridge
+		}
+	}
+	return ""
+}
