@@ -59,3 +59,28 @@ func (s *Server) definedIn(group string) map[string][]string {
 	}
 	return served
 }
+
+// definedBy returns the names in a CustomResourceDefinition. They are empty for other objects.
+func definedBy(o Object) (resource, kind string) {
+	u, ok := o.(*unstructured.Unstructured)
+	if !ok || u.GetKind() != "CustomResourceDefinition" {
+		return "", ""
+	}
+
+	resource, _, _ = unstructured.NestedString(u.Object, "spec", "names", "plural")
+	kind, _, _ = unstructured.NestedString(u.Object, "spec", "names", "kind")
+	if kind == "" {
+		return "", ""
+	}
+	return resource, kind
+}
+
+// undefine deletes the objects of a resource, and stops serving it. Its watches end once they have sent the deletions.
+func (s *Server) undefine(resource string) {
+	for k := range s.objects {
+		if k.resource == resource {
+			s.delete(k)
+		}
+	}
+	delete(s.kinds, resource)
+}

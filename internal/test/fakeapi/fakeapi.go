@@ -2,6 +2,9 @@
 // watch with bookmarks and streamed lists, create, patch and delete. Core and networking kinds are also served in
 // protobuf. It does not validate or authorize.
 //
+// A kind's resource is its plural in lowercase, unless a CustomResourceDefinition names another one in spec.names.
+// Such a definition makes the server know its kind. Its deletion deletes the kind's objects, and ends their watches.
+//
 // Clients reach a [Server] through sockets ([Server.Listen]), or without them ([Server.Config]), which also works in a
 // synctest bubble. [Server.Behave], [Server.Intercept] and [Server.Hold] inject faults.
 package fakeapi
@@ -78,7 +81,7 @@ func (s *Server) Define(kinds ...string) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	for _, kind := range kinds {
-		s.kinds[resourceOf(kind)] = kind
+		s.kinds[s.resourceOf(kind)] = kind
 	}
 }
 
@@ -93,7 +96,19 @@ func Parse(kind string, texts ...string) (objects []Object) {
 	return objects
 }
 
-func resourceOf(kind string) string {
+// ResourceOf returns the resource under which the server keeps a kind.
+func (s *Server) ResourceOf(kind string) string {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	return s.resourceOf(kind)
+}
+
+func (s *Server) resourceOf(kind string) string {
+	for resource, known := range s.kinds {
+		if known == kind {
+			return resource
+		}
+	}
 	resource, _ := meta.UnsafeGuessKindToResource(schema.GroupVersionKind{Kind: kind})
 	return resource.Resource
 }
@@ -110,10 +125,13 @@ func (s *Server) Put(objects ...Object) {
 func (s *Server) put(o Object) Object {
 	o = s.typed(o)
 	kind := o.GetObjectKind().GroupVersionKind().Kind
-	k := key{resourceOf(kind), path.Join(o.GetNamespace(), o.GetName())}
+	k := key{s.resourceOf(kind), path.Join(o.GetNamespace(), o.GetName())}
 	s.kinds[k.resource] = kind
 	s.record(change{resource: k.resource, before: s.objects[k], after: o})
 	s.objects[k] = o
+	if resource, kind := definedBy(o); resource != "" {
+		s.kinds[resource] = kind
+	}
 	return o
 }
 
@@ -156,10 +174,16 @@ func (s *Server) Delete(resource string, names ...string) {
 }
 
 func (s *Server) delete(k key) {
-	if o := s.objects[k]; o != nil {
-		s.record(change{resource: k.resource, before: o, after: o.DeepCopyObject().(Object), deleted: true})
-		delete(s.objects, k)
+	o := s.objects[k]
+	if o == nil {
+		return
 	}
+
+	if resource, _ := definedBy(o); resource != "" {
+		s.undefine(resource)
+	}
+	s.record(change{resource: k.resource, before: o, after: o.DeepCopyObject().(Object), deleted: true})
+	delete(s.objects, k)
 }
 
 // Bookmark advances the version, and sends it to all watches.

@@ -309,6 +309,9 @@ func (c *call) after(version int) (changes []change, expired bool) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	for c.ctx.Err() == nil && (version >= c.version || c.isHeld()) {
+		if c.kinds[c.Resource] == "" { // Its definition was deleted.
+			c.end(errTimeout)
+		}
 		c.watches[c] = true
 		c.await()
 	}
