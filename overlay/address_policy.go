@@ -19,6 +19,9 @@ type Policy struct {
 	// Roaming admits nodes that share a public address, and nodes with only private addresses. A [Tracker] sets it
 	// for a backend with [Description].Roaming.
 	Roaming bool
+	// SkipPodCIDRs is for a network that does not route to the pods, such as one beside the cluster's pod network. Nodes
+	// then need no Pod CIDRs, those that they have are ignored, and each [Peer] has none.
+	SkipPodCIDRs bool
 }
 
 // An AddressPolicy chooses one unicast address of each family among the Addresses of a [Node]: by default the first.
@@ -27,7 +30,7 @@ type AddressPolicy struct {
 	// Within limits the choice to these prefixes; an earlier prefix is preferred. Empty: any address.
 	Within []netip.Prefix
 
-	roaming bool // copied from Policy.Roaming
+	roaming, skipPodCIDRs bool // These are copied from the Policy.
 }
 
 // Family chooses the family of the tunnel for a dual-stack node. Two nodes are peers only if the result is the
@@ -42,12 +45,13 @@ const (
 	OnlyIPv6                 // IPv4 addresses are ignored
 )
 
-// addressPolicy returns Address or its default, with roaming filled in.
+// addressPolicy returns Address or its default, with the unexported fields filled in.
 func (p Policy) addressPolicy() (a AddressPolicy) {
 	if p.Address != nil {
 		a = *p.Address
 	}
 	a.roaming = p.Roaming
+	a.skipPodCIDRs = p.SkipPodCIDRs
 	return a
 }
 

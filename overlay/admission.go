@@ -37,6 +37,7 @@ type candidate struct {
 	node     *Node    // shared with the nodeIndex
 	serial   uint64   // breaks ties between identical nodes
 	roams    bool     // see Policy.Roaming
+	routed   bool     // It needs a Pod CIDR, see Policy.SkipPodCIDRs.
 }
 
 // byAge orders by creation time, then UID, then name. A node without a creation time counts as the youngest.
@@ -69,8 +70,10 @@ func (s *claims) evaluate(c *candidate) {
 
 	s.checkIdentity(c)
 	s.checkAddresses(c)
-	s.checkPodCIDRs(c)
-	c.rejected = c.rejected || len(c.PodCIDRs) == 0
+	if c.routed {
+		s.checkPodCIDRs(c)
+		c.rejected = c.rejected || len(c.PodCIDRs) == 0
+	}
 
 	if c.verdict.equal(c.parsed) { // the common case: keep only one copy
 		c.verdict = c.parsed

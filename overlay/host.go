@@ -68,7 +68,7 @@ func (h *hostSide) resolve(c *candidate) verdict {
 		h.checkFamily(&v, *c.node)
 		h.chooseRoute(&v)
 	}
-	if !v.rejected {
+	if !v.rejected && c.routed {
 		h.checkPodCIDRs(&v)
 	}
 

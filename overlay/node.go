@@ -138,7 +138,9 @@ func (r *parser) parse(n *Node, policy AddressPolicy) *candidate {
 	r.serial++
 	parsed := r.check(*n, policy)
 	pending := verdict{rejected: true}
-	return &candidate{verdict: &pending, parsed: &parsed, node: n, serial: r.serial, roams: policy.roaming}
+	return &candidate{
+		verdict: &pending, parsed: &parsed, node: n, serial: r.serial, roams: policy.roaming, routed: !policy.skipPodCIDRs,
+	}
 }
 
 // check validates a node in isolation.
@@ -164,7 +166,9 @@ func (r *parser) check(n Node, policy AddressPolicy) verdict {
 
 	c.Underlay, c.Alternate = policy.choose(n.Addresses)
 
-	if len(n.PodCIDRs) == 0 {
+	if policy.skipPodCIDRs {
+		n.PodCIDRs = nil
+	} else if len(n.PodCIDRs) == 0 {
 		c.reject(problem(n.Name, NoPodCIDR, "pod CIDRs", "", "are missing; assign one to the node "+
 			"(Kubernetes does so with kubeadm's --pod-network-cidr, or the controller manager's --allocate-node-cidrs)"))
 	}

@@ -241,7 +241,9 @@ func (r record) complete(n Node, policy AddressPolicy) Node {
 		n.MAC = before.MAC
 	}
 
-	n.PodCIDRs = completePodCIDRs(n.PodCIDRs, before.PodCIDRs)
+	if !policy.skipPodCIDRs {
+		n.PodCIDRs = completePodCIDRs(n.PodCIDRs, before.PodCIDRs)
+	}
 	return n
 }
 

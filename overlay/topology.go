@@ -207,7 +207,7 @@ type Peer struct {
 	UID      string
 	MAC      MAC            // of its tunnel device: [Node].MAC, or else TunnelMAC(UID)
 	Underlay netip.Addr     // the IP at which this host reaches it; the same family for all nodes of a topology
-	PodCIDRs []netip.Prefix // at least one, masked, IPv4 before IPv6, each in address order
+	PodCIDRs []netip.Prefix // masked, IPv4 before IPv6, each in address order; empty only with SkipPodCIDRs
 	Path     Path
 
 	Alternate netip.Addr // its address in the other family than Underlay; invalid unless it is a dual-stack node
