@@ -13,8 +13,8 @@ import (
 )
 
 // Convert returns a Node in the form for package overlay, as a [Source] with these options delivers it. It uses only
-// AnnotationPrefix, AddressAnnotation, AddressTypes and SiteLabel of o. It does not change n, and the result does not
-// share slices or maps with n.
+// AnnotationPrefix, AddressAnnotation, AddressTypes, SiteLabel and SkipTunnel of o. It does not change n, and the
+// result does not share slices or maps with n.
 //
 // It reads name, UID and creationTimestamp; spec.podCIDRs, or else spec.podCIDR; the annotation with the addresses, or
 // else status.addresses; [PublicAddressAnnotation]; the label with the site; [TunnelAnnotation]; and the annotations
@@ -44,20 +44,27 @@ type reader struct {
 	keys  keys
 	types []string // which of status.addresses to use; empty means InternalIP
 
+	skipTunnel bool
+
 	scratch [2][]string // for the addresses of one Node
 }
 
-func newReader(o Options) reader { return reader{keys: keysOf(o), types: o.AddressTypes} }
+func newReader(o Options) reader {
+	return reader{keys: keysOf(o), types: o.AddressTypes, skipTunnel: o.SkipTunnel}
+}
 
 // read returns n as a node of the overlay. If that equals old, it returns old and allocates nothing, so that a
 // heartbeat only costs a comparison.
 func (r *reader) read(n *corev1.Node, old overlay.Node) overlay.Node {
 	seen := overlay.Node{
 		Name: n.Name, UID: string(n.UID), Created: n.CreationTimestamp.UTC(),
-		PodCIDRs: podCIDRs(n), Tunnel: n.Annotations[r.keys.tunnel], Site: n.Labels[r.keys.site],
+		PodCIDRs: podCIDRs(n), Site: n.Labels[r.keys.site],
 	}
 	seen.Addresses, seen.Private = r.addresses(n)
-	seen.Data = r.data(n, old.Data)
+	if !r.skipTunnel {
+		seen.Tunnel = n.Annotations[r.keys.tunnel]
+		seen.Data = r.data(n, old.Data)
+	}
 	if seen.Equal(old) {
 		return old
 	}

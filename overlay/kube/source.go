@@ -71,6 +71,9 @@ type Options struct {
 	AddressTypes []string
 	// SiteLabel is the label of a Node with its site, such as "topology.kubernetes.io/region"; default [SiteLabel].
 	SiteLabel string
+	// SkipTunnel ignores [TunnelAnnotation] and the annotations with [DataAnnotationPrefix]. It is for a network that
+	// takes only the addresses from the annotations of another one, and therefore must not advertise.
+	SkipTunnel bool
 
 	// OnAdvertiseError is called when [Source.Advertise] begins to fail, and with nil when the failure has ended.
 	// Unlike the other callbacks it is called on a goroutine of its own.
