@@ -5,65 +5,34 @@ import (
 	"errors"
 	"io/fs"
 	"slices"
-	"sync"
 	"time"
 
 	"github.com/cnikit/cnikit/internal/codes"
 	"github.com/cnikit/cnikit/internal/wait"
-	"github.com/cnikit/cnikit/overlay"
 	"github.com/cnikit/cnikit/overlay/agent/internal/doctor"
 	"github.com/cnikit/cnikit/overlay/agent/internal/gc"
 	"github.com/cnikit/cnikit/overlay/agent/internal/probe"
 	"github.com/cnikit/cnikit/overlay/agent/internal/rollout"
 	"github.com/cnikit/cnikit/overlay/agent/internal/text"
-	"github.com/cnikit/cnikit/overlay/internal/hostnet"
 	"github.com/cnikit/cnikit/reconcile"
 )
 
 // allFeatures returns the program's features among the built-in ones, which watch the node alongside the engine.
 func (a *agent) allFeatures(ctx context.Context, endGrace chan struct{}) []Feature {
+	ownFirst, ownLast := a.role.ownFeatures(ctx)
 	first := []Feature{
 		{Name: "probe", Start: a.startProbes},
 		{Name: "gc", Start: a.sweepWith(a.opts.gc.Collector())},
 		{Name: "check", Start: a.sweepWith(a.opts.gc.Checker())},
 		{Name: "firewall", Start: a.startFirewall},
-		{Name: "flannel", Start: func(n *Node) (Hooks, error) { return a.startMigration(ctx, n) }},
 	}
 
 	// These go last, so that they do not shift the numbers of unnamed features.
 	last := []Feature{
-		{Name: "routes", Start: a.startRouteMonitor},
 		{Name: rollout.TrialKey, Start: a.startDirectGuard},
 		{Name: "grace", Start: func(n *Node) (Hooks, error) { return a.graceHooks(n, endGrace), nil }},
 	}
-	return slices.Concat(first, a.opts.Features, last)
-}
-
-// migrates reports whether this agent carries out a step of -flannel. The check command prints the obstacles itself.
-func (a *agent) migrates() bool { return a.opts.flannel != "" && !a.dry }
-
-// gatedBackend returns the backend for the tracker.
-func (a *agent) gatedBackend(ctx context.Context) overlay.Backend {
-	if !a.migrates() {
-		return a.backend
-	}
-	return a.migration.Gate(ctx, a.backend, a.fail)
-}
-
-func (a *agent) startMigration(ctx context.Context, n *Node) (Hooks, error) {
-	if a.dry {
-		return Hooks{}, nil
-	}
-	if err := a.migration.Start(ctx); err != nil || !a.migrates() {
-		return Hooks{}, err
-	}
-
-	needed := slices.Concat(a.backend.Targets(), a.files.Needed())
-	carries := func() bool { return a.converged(needed...) }
-	return Hooks{
-		Run:     func(ctx context.Context) error { return a.migration.Run(ctx, n.Topology, carries) },
-		OnRound: func(reconcile.Round) { a.migration.Trigger() },
-	}, nil
+	return slices.Concat(first, ownFirst, a.opts.Features, ownLast, last)
 }
 
 // startProbes returns the hooks for -probe-interval.
@@ -99,52 +68,20 @@ func (a *agent) sweepWith(s *gc.Sweeper) func(*Node) (Hooks, error) {
 	return func(*Node) (Hooks, error) { return Hooks{Run: run, Metrics: []Metric{sweepMetric(s)}}, nil }
 }
 
-func (a *agent) reclaimLeases(ctx context.Context) error {
-	r := gc.Reclaimer{Settings: a.opts.gc, Files: a.opts.files, Log: a.log}
-	r.Run(ctx, a.files.Filled(), &a.faults)
-	return nil
-}
-
-// startRouteMonitor looks for conflicting routes and routing rules, unless the backend does that.
-func (a *agent) startRouteMonitor(n *Node) (Hooks, error) {
-	if a.description.ChecksRoutes {
-		return Hooks{}, nil
-	}
-
-	a.routes = &hostnet.RouteMonitor{
-		Device: a.description.Device, Bridge: a.files.UsedBridge(), Resync: a.opts.engine.Resync,
-	}
-	written := make(chan struct{})
-	start := sync.OnceFunc(func() { close(written) })
-
-	return Hooks{
-		OnChange: func(c overlay.Change) { a.routes.Update(n.Self(), c) },
-		OnRound: func(r reconcile.Round) {
-			if n.Self() != nil && (len(r.Failed) > 0 || a.converged(a.backend.Targets()...)) {
-				start()
-			}
-		},
-		Run: func(ctx context.Context) error {
-			select {
-			case <-ctx.Done():
-				return nil
-			case <-written: // the monitor compares other routes with the backend's
-				return a.routes.Run(ctx, a.refreshSoon)
-			}
-		},
-	}, nil
-}
-
 func (a *agent) firewall() doctor.Firewall {
 	return doctor.Firewall{
-		Backend: a.backend, Description: a.description, Bridge: a.opts.files.UsedBridge(),
-		AcceptsForward: !a.opts.Filter.SkipAcceptForward,
+		Backend: a.filter, Description: a.description, Bridge: a.opts.files.UsedBridge(),
+		AcceptsForward: !a.opts.filterConfig().SkipAcceptForward,
 	}
 }
 
 // startFirewall reports the packets that the host's firewall or our own rules drop.
 func (a *agent) startFirewall(*Node) (Hooks, error) {
-	hooks := Hooks{Metrics: filterMetrics(a.backend), Run: func(ctx context.Context) error {
+	if a.filter == nil {
+		return Hooks{}, nil
+	}
+
+	hooks := Hooks{Metrics: filterMetrics(a.filter), Run: func(ctx context.Context) error {
 		a.firewall().Watch(ctx, &a.faults, a.log)
 		return nil
 	}}
@@ -152,7 +89,7 @@ func (a *agent) startFirewall(*Node) (Hooks, error) {
 	if !a.dry { // check asks by itself.
 		hooks.Findings = func() reconcile.Findings {
 			// Every closed host has this note, whether or not the cluster has a load balancer.
-			return slices.DeleteFunc(a.backend.ForwardFindings(), func(f reconcile.Finding) bool {
+			return slices.DeleteFunc(a.filter.ForwardFindings(), func(f reconcile.Finding) bool {
 				return f.Code == codes.LoadBalancerClosed
 			})
 		}

@@ -169,7 +169,7 @@ it frees the leases that have no interface.`,
 			if err := o.configure(ctx, f); err != nil {
 				return err
 			}
-			err := firstError(o.files.ValidateName, o.validateCache, o.validateExecutables, o.gc.Validate, host.CheckPrivileges)
+			err := firstError(o.validateConflistName, o.validateCache, o.validateExecutables, o.gc.Validate, host.CheckPrivileges)
 			if err != nil {
 				return err
 			}
@@ -260,8 +260,11 @@ func (i *Invocation) Get(ctx context.Context, page string, into any) error {
 func (o *options) command(c Command) cli.Command {
 	line := cli.Command{
 		Name: c.Name, Usage: "[flags]", About: c.About, Text: c.Help,
-		Flags: func(f *cli.Flags) { f.ProgramGroup(cli.OwnTitle, c.Flags) },
-		Run:   func(ctx context.Context, _ *cli.Flags) error { return c.Run(ctx, o.stdout) },
+		Flags: func(f *cli.Flags) {
+			f.Secondary = o.Secondary
+			f.ProgramGroup(cli.OwnTitle, c.Flags)
+		},
+		Run: func(ctx context.Context, _ *cli.Flags) error { return c.Run(ctx, o.stdout) },
 	}
 	if c.Execute == nil {
 		return line

@@ -22,7 +22,7 @@ import (
 	"github.com/cnikit/cnikit/overlay/filter"
 )
 
-// Config describes a node agent. Only Backend is required.
+// Config describes a node agent. Only Backend is required, unless the agent is Secondary.
 //
 // Its values are the defaults of the flags named in the comments, and errors refer to a value by its flag. A [Feature]
 // receives the effective values, in which an empty path means that a flag has disabled that file or directory.
@@ -34,6 +34,12 @@ type Config struct {
 	Node    string // -node: name of this node in the source; default: the environment variable NODE_NAME
 	Network string // -network; default "cnikit". NETWORK in the default paths is this field, even if the flag is set
 	MTU     int    // -mtu: upper limit for the pod MTU, in bytes; default: the MTU that the backend allows
+
+	// Secondary makes an agent that runs beside the cluster's pod network, and leaves that network alone. It ignores
+	// Pod CIDRs, writes no conflist, installs only Plugins, and neither forwards nor masquerades. Its failure never
+	// makes the node NotReady. Network then defaults to Program, and -http to 127.0.0.1:9656. Backend may be nil, and
+	// Conflist and Serve must be zero. A feature's Configure cannot change this field.
+	Secondary bool
 
 	// Backend writes the data path. The agent adds the rules of Filter, and closes a backend that is an [io.Closer]
 	// when it ends.
@@ -155,17 +161,25 @@ type Services struct {
 	Gate bool
 }
 
+// referenceNetwork is the network of cnikit-agent.
+const referenceNetwork = "cnikit"
+
 // withDefaults returns the defaults of the flags.
 func (c Config) withDefaults() Config {
 	c.Program = cmp.Or(c.Program, filepath.Base(os.Args[0]))
-	c.Network = cmp.Or(c.Network, "cnikit")
+	if c.Secondary {
+		c.Network = cmp.Or(c.Network, c.Program)
+	}
+	c.Network = cmp.Or(c.Network, referenceNetwork)
 	c.Node = cmp.Or(c.Node, os.Getenv("NODE_NAME"))
 	c.DataDir = cmp.Or(c.DataDir, hostlocal.DefaultDataDir)
 	c.StatusFile = cmp.Or(c.StatusFile, "/run/"+c.Network+"/status.json")
-	c.Conflist.Dir = cmp.Or(c.Conflist.Dir, "/etc/cni/net.d")
-	c.Conflist.Name = cmp.Or(c.Conflist.Name, "10-"+c.Network+".conflist")
-	c.Conflist.Plugin = cmp.Or(c.Conflist.Plugin, "auto")
-	c.Conflist.Bridge = cmp.Or(c.Conflist.Bridge, "cni0")
+	if !c.Secondary {
+		c.Conflist.Dir = cmp.Or(c.Conflist.Dir, "/etc/cni/net.d")
+		c.Conflist.Name = cmp.Or(c.Conflist.Name, "10-"+c.Network+".conflist")
+		c.Conflist.Plugin = cmp.Or(c.Conflist.Plugin, "auto")
+		c.Conflist.Bridge = cmp.Or(c.Conflist.Bridge, "cni0")
+	}
 	c.Filter.KeepSource = slices.Clone(c.Filter.KeepSource) // -keep-source appends to it
 	c.Conflist.Chain = slices.Clone(c.Conflist.Chain)       // features may change it
 	return c
@@ -244,6 +258,7 @@ func Run(ctx context.Context, c Config, flags ...string) error {
 	defer o.closeBackend()
 
 	only := cli.Program{Name: o.Program, Commands: []cli.Command{runCommand(o)}, Stdout: o.stdout, Stderr: o.stderr}
+	o.adaptToRole(&only)
 	return only.Dispatch(ctx, append([]string{"run"}, flags...))
 }
 
@@ -257,6 +272,7 @@ func (o *options) program() cli.Program {
 		},
 		Stdout: o.stdout, Stderr: o.stderr,
 	}
+	o.adaptToRole(&p)
 
 	// add appends a command. If its name is taken, it may replace only one of the first n commands.
 	add := func(c Command, n int) {

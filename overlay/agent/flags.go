@@ -14,7 +14,8 @@ import (
 	"github.com/cnikit/cnikit/overlay/agent/internal/text"
 )
 
-const defaultHTTP = "127.0.0.1:9655"
+// These are the defaults of -http. They differ, because a node may have an agent of each kind.
+const defaultHTTP, secondaryHTTP = "127.0.0.1:9655", "127.0.0.1:9656"
 
 // The headings of the flag groups in the help.
 const (
@@ -137,7 +138,7 @@ func (o *options) firewallFlags(f *flag.FlagSet) {
 func (o *options) monitoringFlags(f *flag.FlagSet) {
 	cli.PathVar(f, &o.StatusFile, "status-file", o.StatusFile,
 		"`file` under /run that reports the node's readiness; empty: none")
-	f.StringVar(&o.httpAddress, "http", defaultHTTP,
+	f.StringVar(&o.httpAddress, "http", o.httpAddress,
 		"`address` and port for /healthz, /readyz, /readyz/strict and /metrics, unauthenticated; empty: none")
 	f.Var((*cli.Interval)(&o.probeEvery), "probe-interval",
 		"`duration` between pings to a sample of the other nodes; needs CAP_NET_RAW (default: never)")

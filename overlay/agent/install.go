@@ -74,6 +74,9 @@ func (o *options) validateInstall(podCIDRs []netip.Prefix) error {
 	if err := cli.Absolute("-bin-dir", o.Executables.Dir); err != nil {
 		return err
 	}
+	if o.Secondary {
+		return cmp.Or(o.validateRole(), o.validateExecutables())
+	}
 
 	for _, name := range []string{
 		"network", "bridge", "conf-dir", "conflist", "data-dir", "disable-gc", "mtu", "status-file", "device",
@@ -154,12 +157,17 @@ func (o *options) handBackFlag(f *flag.FlagSet) {
 }
 
 func (o *options) validateUninstall() error {
-	if o.Conflist.Name != "" {
-		if err := o.files.ValidateName(); err != nil {
-			return err
-		}
+	return firstError(
+		o.validateConflistName, o.validateStatus, o.validateExecutables, o.files.ValidateBridge, o.validateCache,
+	)
+}
+
+// validateConflistName is for the commands that can do without a conflist.
+func (o *options) validateConflistName() error {
+	if o.Conflist.Name == "" {
+		return nil
 	}
-	return firstError(o.validateStatus, o.validateExecutables, o.files.ValidateBridge, o.validateCache)
+	return o.files.ValidateName()
 }
 
 // uninstallFeatures calls each feature's Uninstall. An empty bridge tells them that the bridge serves another network.

@@ -89,6 +89,13 @@ func newOptions(c Config, stdout, stderr io.Writer) *options {
 		o.tracking = trackingNames()[c.Filter.Tracking]
 	}
 	o.files.RunDir = filepath.Dir(c.StatusFile) // also serves an agent without a status file
+
+	o.httpAddress = defaultHTTP
+	if c.Secondary {
+		o.httpAddress = secondaryHTTP
+		o.files.Secondary = true
+		o.underlay.SkipPodCIDRs = true
+	}
 	return o
 }
 
@@ -124,7 +131,7 @@ func (o *options) configure(ctx context.Context, f *cli.Flags, checks ...func() 
 	if err != nil {
 		return err
 	}
-	if o.Backend == nil {
+	if o.Backend == nil && !o.Secondary {
 		return cmp.Or(ignored,
 			errors.New("the agent has no backend; set Config.Backend, either directly or in a feature's Configure"))
 	}
@@ -133,8 +140,8 @@ func (o *options) configure(ctx context.Context, f *cli.Flags, checks ...func() 
 		o.cache.Path = o.defaultCache(flagDataDir)
 	}
 
-	desc := o.Backend.Describe()
-	if desc.Device == "" && o.Backend.Overhead() == 0 && !o.given("direct") {
+	desc := o.backend().Describe()
+	if o.Backend != nil && desc.Device == "" && o.Backend.Overhead() == 0 && !o.given("direct") {
 		o.underlay.Direct = "always" // the backend has no tunnel
 	}
 	if o.flannel != "" && desc.TunnelAddresses && desc.Device != "" && !o.given("translate-sources") {
@@ -170,6 +177,9 @@ func (o *options) defaultCache(flagDataDir string) string {
 // because nobody could correct them; the first such error is returned as ignored.
 func (o *options) configureFeatures() (ignored, err error) {
 	o.choosePlugin()
+	if err := o.validateRole(); err != nil {
+		return nil, err
+	}
 
 	uninstalling := o.flags.Name() == "uninstall"
 	for _, feature := range o.Features {
@@ -179,6 +189,9 @@ func (o *options) configureFeatures() (ignored, err error) {
 
 		hasItsFlags := o.hasRunFlags || (uninstalling && feature.UninstallFlags != nil)
 		err := feature.Configure(&o.Config)
+		if unfit := o.validateRole(); unfit != nil {
+			return nil, fmt.Errorf("feature %s: %w", cmp.Or(feature.Name, "without a name"), unfit)
+		}
 		if err != nil && hasItsFlags {
 			return nil, err
 		}
@@ -191,6 +204,9 @@ func (o *options) configureFeatures() (ignored, err error) {
 
 // choosePlugin sets the node's plugin. It can be called again after other options have changed.
 func (o *options) choosePlugin() {
+	if o.Secondary {
+		return
+	}
 	if o.Conflist.Plugin == o.choice.Plugin { // the result of an earlier call
 		o.Conflist.Plugin = o.choice.Requested
 	}
@@ -220,7 +236,7 @@ func (o *options) configureByDefaults(f *cli.Flags) error {
 
 	given := map[string]string{}
 	f.Visit(func(one *flag.Flag) { given[one.Name] = one.Value.String() })
-	err, _ := o.configureFeatures()
+	ignored, err := o.configureFeatures()
 	for name, value := range given {
 		if f.Lookup(name).Value.String() != value {
 			_ = f.Set(name, value) // it was parsed before
@@ -228,7 +244,7 @@ func (o *options) configureByDefaults(f *cli.Flags) error {
 	}
 
 	o.choosePlugin() // -plugin may be "auto" again
-	return err
+	return cmp.Or(err, ignored)
 }
 
 // setFeatureDefaults gives the flags of the features their defaults, for a command that lacks them. Features may look
@@ -285,6 +301,10 @@ func (o *options) fileSettings() (conflist.Settings, error) {
 func (o *options) filterConfig() filter.Config {
 	c := o.Filter
 	c.Network = o.Network
+	if o.Secondary { // The rules only guard the tunnel.
+		c.SkipMasquerade, c.SkipAcceptForward = true, true
+	}
+
 	c.Inside = slices.Clone(c.Inside)
 	if o.Conflist.Bridge != "" {
 		c.Inside = append(c.Inside, o.Conflist.Bridge)
@@ -294,7 +314,7 @@ func (o *options) filterConfig() filter.Config {
 
 // flannelConfig describes this agent for a migration from flannel.
 func (o *options) flannelConfig() flannel.Config {
-	desc := o.Backend.Describe()
+	desc := o.backend().Describe()
 	return flannel.Config{
 		Step: o.flannel, Files: o.files, DeviceKind: desc.DeviceKind, Port: desc.Packets.Port,
 		VNI: desc.Packets.VNI, AcceptForward: !o.Filter.SkipAcceptForward,
@@ -327,8 +347,17 @@ func firstError(checks ...func() error) error {
 func (o *options) validateRun() error {
 	return firstError(
 		o.validateSource, o.validateTimes, o.underlay.Validate, o.validateStatus, o.validateExecutables,
+		o.validateConflist, o.validateCache, o.validateMonitoring, o.gc.Validate,
+	)
+}
+
+func (o *options) validateConflist() error {
+	if o.Secondary {
+		return nil
+	}
+	return firstError(
 		o.files.ValidateName, func() error { return o.files.Validate(nil, o.MTU) }, o.files.ValidateBridge,
-		o.validateHandlers, o.validateCache, o.validateMonitoring, o.gc.Validate,
+		o.validateHandlers,
 	)
 }
 
@@ -430,7 +459,7 @@ func (o *options) validateMonitoring() error {
 	}
 	_, badPort := strconv.ParseUint(port, 10, 16)
 
-	switch desc := o.Backend.Describe(); {
+	switch desc := o.backend().Describe(); {
 	case o.httpAddress != "" && (err != nil || badPort != nil):
 		return cli.Invalid("-http", o.httpAddress, "is not an IP address with a port",
 			"use one such as "+defaultHTTP+", or :9655 for all addresses")

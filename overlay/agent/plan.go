@@ -62,7 +62,7 @@ func (a *agent) plan(ctx context.Context) (reconcile.Plan, error) {
 		return reconcile.Plan{}, missingNodeError(text.Join(facts.MissingNodeReasons()))
 	}
 
-	a.wantConflist(ctx)
+	a.role.want(ctx)
 	for _, h := range a.hooks {
 		if h.Plan == nil {
 			continue

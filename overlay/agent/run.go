@@ -14,15 +14,13 @@ import (
 	"time"
 
 	"github.com/cnikit/cnikit/cni/install"
-	"github.com/cnikit/cnikit/cni/repair"
-	"github.com/cnikit/cnikit/cni/rules"
 	"github.com/cnikit/cnikit/internal/codes"
 	"github.com/cnikit/cnikit/internal/kernel/nft"
 	"github.com/cnikit/cnikit/internal/kernel/nl"
 	"github.com/cnikit/cnikit/internal/wait"
 	"github.com/cnikit/cnikit/overlay"
 	"github.com/cnikit/cnikit/overlay/agent/internal/conflist"
-	"github.com/cnikit/cnikit/overlay/agent/internal/flannel"
+	"github.com/cnikit/cnikit/overlay/agent/internal/doctor"
 	"github.com/cnikit/cnikit/overlay/agent/internal/host"
 	"github.com/cnikit/cnikit/overlay/agent/internal/pods"
 	"github.com/cnikit/cnikit/overlay/agent/internal/status"
@@ -30,7 +28,6 @@ import (
 	"github.com/cnikit/cnikit/overlay/agent/internal/underlay"
 	"github.com/cnikit/cnikit/overlay/file"
 	"github.com/cnikit/cnikit/overlay/filter"
-	"github.com/cnikit/cnikit/overlay/internal/hostnet"
 	"github.com/cnikit/cnikit/overlay/internal/tunnels"
 	"github.com/cnikit/cnikit/reconcile"
 )
@@ -45,14 +42,12 @@ type agent struct {
 	dry  bool // only plan, and leave the host unchanged
 
 	network     *overlay.Agent  // tracker and engine; nil while features start
-	backend     *filter.Backend // wraps Config.Backend
+	backend     overlay.Backend // It is the filter, or else noBackend.
+	filter      *filter.Backend // It wraps Config.Backend, and is nil without one.
 	description overlay.Description
 	topology    *file.Source // nil: the nodes have another source
 	underlay    *underlay.Observer
-	routes      *hostnet.RouteMonitor // nil: the backend reports conflicting routes itself
-	migration   *flannel.Migration
-	pods        *repair.Keeper
-	rules       *rules.Keeper
+	role        role
 	hooks       []startedFeature
 	cancel      context.CancelCauseFunc // set by run
 
@@ -72,7 +67,29 @@ type agent struct {
 	mtu          int                // the pod MTU at the last update
 	receiving    bool               // the backend's essential targets had converged at the last refresh
 	pacer        pacer
-	stranded     pods.Stranded
+}
+
+// A role has all that differs between the agent of the cluster's pod network and a secondary one.
+type role interface {
+	// ownTargets returns the role's targets, and those among them that every pod needs.
+	ownTargets() (all, essential []reconcile.Target)
+	// ownFeatures returns the built-in features that start before and after the program's.
+	ownFeatures(ctx context.Context) (first, last []Feature)
+	// ownParts returns the functions that run concurrently.
+	ownParts() map[string]func(context.Context) error
+	// trackedBackend returns the backend for the tracker.
+	trackedBackend(ctx context.Context) overlay.Backend
+	// confirm returns an error if the agent must not start. It runs after any earlier agent has ended.
+	confirm() error
+
+	// want sets the agent's mtu and notReady, and the desired state that follows from the local node.
+	want(ctx context.Context)
+	// attaches reports whether pods can be attached as things are, although an update fails.
+	attaches(self overlay.Peer) bool
+	// hostFindings returns the faults of the backend and the host.
+	hostFindings(ctx context.Context, facts status.Facts) reconcile.Findings
+	// check runs the checks of the check command that need a plan.
+	check(ctx context.Context, d *doctor.Doctor, plan reconcile.Plan)
 }
 
 // These are the values of newAgent's dry argument.
@@ -88,7 +105,6 @@ func newAgent(ctx context.Context, o *options, dry bool) (*agent, error) {
 	a.pacer.due = make(chan struct{}, 1)
 	a.calls.Log, a.calls.Changed = a.log, a.refreshSoon
 	a.faults.Changed = a.refreshSoon
-	a.migration = flannel.NewMigration(o.flannelConfig(), &a.faults)
 	if err := a.addTargets(ctx); err != nil {
 		return nil, err
 	}
@@ -112,11 +128,11 @@ func newAgent(ctx context.Context, o *options, dry bool) (*agent, error) {
 	cache.OnError = func(err error) { a.faults.Advise("cache", text.Findings(codes.CacheError, cache.Path, err)) }
 	cache.SourceDown = a.sourceDown
 	cache.EndGrace = endGrace
-	if !dry && o.Source != nil && !pods.AnyRunning(ctx, o.files) {
+	if !dry && !o.Secondary && o.Source != nil && !pods.AnyRunning(ctx, o.files) {
 		cache.Wait = rejoinPatience
 	}
 
-	a.network, err = overlay.NewAgent(source, a.gatedBackend(ctx), overlay.RunOptions{
+	a.network, err = overlay.NewAgent(source, a.role.trackedBackend(ctx), overlay.RunOptions{
 		Tracker: overlay.TrackerOptions{
 			Local:      overlay.Local{NodeName: o.Node},
 			Policy:     o.underlay.Policy(o.underlay.Within),
@@ -142,22 +158,26 @@ func newAgent(ctx context.Context, o *options, dry bool) (*agent, error) {
 // machine may have rejoined with other Pod CIDRs, and on a new node the API server's Service takes a moment to work.
 const rejoinPatience = 10 * time.Second
 
-// addTargets creates the filtered backend, and the targets for pod interfaces, rules, conflist and status file.
+// addTargets creates the filtered backend, the role, and the targets for plugins, conflist and status file.
 func (a *agent) addTargets(ctx context.Context) (err error) {
 	o := a.opts
-	if a.backend, err = filter.New(o.Backend, o.filterConfig()); err != nil {
-		return explainFilter(err)
+	a.backend = o.backend()
+	if o.Backend != nil {
+		if a.filter, err = filter.New(o.Backend, o.filterConfig()); err != nil {
+			return explainFilter(err)
+		}
+		a.backend = a.filter
 	}
 	a.description = a.backend.Describe()
 
-	a.pods = repair.NewKeeper(repair.Config{Network: o.Network, Bridge: o.files.UsedBridge()})
-	a.pods.PodNames = func() map[string]string { return pods.Names(o.files) }
-	a.rules, err = rules.NewKeeper(rules.Config{Network: o.Network, Bridge: o.Conflist.Bridge, Dir: o.files.RulesDir()})
-	if err != nil {
+	if o.Secondary {
+		a.role = secondary{a}
+	} else if a.role, err = newPrimary(a); err != nil {
 		return err
 	}
 
-	essential := append(slices.Concat(a.description.Essential, a.sourceFilter()), a.pods.Essential())
+	_, essential := a.role.ownTargets()
+	essential = slices.Concat(a.description.Essential, a.sourceFilter(), essential)
 	if a.files, err = conflist.NewKeeper(ctx, o.files, a.log, essential); err != nil {
 		return err
 	}
@@ -212,7 +232,8 @@ func (a *agent) newSource() (overlay.Source, error) {
 
 // targets returns the targets besides the backend's.
 func (a *agent) targets() []reconcile.Target {
-	targets := slices.Concat(a.pods.Targets(), []reconcile.Target{a.rules.Target()}, a.files.Targets())
+	own, _ := a.role.ownTargets()
+	targets := slices.Concat(own, a.files.Targets())
 	if a.reporter.File != nil {
 		targets = append(targets, a.reporter.File)
 	}
@@ -312,7 +333,7 @@ func (a *agent) runParts(ctx, running context.Context) error {
 
 // prepare reads the state of the host that the first topology depends on.
 func (a *agent) prepare(ctx context.Context) error {
-	if err := a.opts.choice.Confirm(a.opts.files); err != nil {
+	if err := a.role.confirm(); err != nil {
 		return err
 	}
 
@@ -328,17 +349,16 @@ func (a *agent) prepare(ctx context.Context) error {
 // parts returns the functions that run concurrently, and without which the agent cannot work.
 func (a *agent) parts() map[string]func(context.Context) error {
 	files := a.watchedFiles()
-	return map[string]func(context.Context) error{
+	parts := map[string]func(context.Context) error{
 		"network": a.network.Run,
-		"pods":    func(ctx context.Context) error { return a.pods.Watch(ctx, a.trigger) },
-		"rules":   func(ctx context.Context) error { return a.rules.Watch(ctx, a.trigger) },
 		"files":   func(ctx context.Context) error { return install.WatchFiles(ctx, a.log, files) },
 		"status":  a.keepFresh,
-		"leases":  a.reclaimLeases,
 		"http":    a.serveHTTP,
 		"socket":  a.serveControl,
 		"plugins": a.servePlugins,
 	}
+	maps.Copy(parts, a.role.ownParts())
+	return parts
 }
 
 // watchedFiles returns all files that the agent keeps or reads, with a function to call after a change. One watcher

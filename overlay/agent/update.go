@@ -5,13 +5,10 @@ import (
 	"context"
 	"errors"
 	"fmt"
-	"net/netip"
 	"slices"
 	"strings"
 	"time"
 
-	"github.com/cnikit/cnikit/cni/bridge"
-	"github.com/cnikit/cnikit/cni/netif"
 	"github.com/cnikit/cnikit/internal/codes"
 	"github.com/cnikit/cnikit/internal/wait"
 	"github.com/cnikit/cnikit/overlay/agent/internal/cli"
@@ -47,7 +44,7 @@ func (a *agent) refresh(ctx context.Context) {
 
 	a.pacer.begin()
 	a.receiving = a.converged(a.description.Essential...)
-	a.wantConflist(ctx)
+	a.role.want(ctx)
 	for _, h := range a.hooks {
 		if h.Advertise != nil {
 			h.Advertise(a.advertisement())
@@ -144,7 +141,7 @@ func (a *agent) statusFacts() status.Facts {
 		PodCIDRsFor: a.files.PodCIDRsFor, Subnets: a.files.Subnets,
 		OldConflist: t.Self != nil && !slices.Equal(a.files.MadeFor, t.Self.PodCIDRs),
 		Needed:      targetNames(a.files.Needed()),
-		Attaches:    func() bool { return t.Self != nil && a.files.Attaches(t.Self.PodCIDRs) },
+		Attaches:    func() bool { return t.Self != nil && a.role.attaches(*t.Self) },
 		Explain:     a.files.Explain,
 	}
 }
@@ -162,47 +159,6 @@ func (a *agent) converged(targets ...reconcile.Target) bool {
 	return !slices.ContainsFunc(a.network.Engine.Status().Targets, func(s reconcile.TargetStatus) bool {
 		return !s.Converged && slices.Contains(wanted, s.Name)
 	})
-}
-
-// wantConflist sets the desired conflist and the state of the pods' interfaces. It leaves the conflist unchanged while
-// the bridge has the gateways of other Pod CIDRs, or if it cannot make a new one.
-//
-// A non-bridge link with the bridge's name delays only the first conflist. Later, pods may be attached, and a runtime
-// cannot delete them without a conflist; STATUS reports the fault. Runtimes without STATUS (CNI 1.0) still schedule
-// pods here, and their ADD fails with the plugin's error.
-func (a *agent) wantConflist(ctx context.Context) {
-	self := a.summary().Self
-	mtu, faults := a.podMTU()
-	a.mtu = mtu
-	if faults == nil && a.files.UsedBridge() != "" {
-		faults = a.bridgeFindings(a.pods.CheckBridge())
-	}
-	if faults != nil {
-		a.notReady = faults
-		return
-	}
-
-	if self == nil || mtu == 0 {
-		return
-	}
-	a.notReady = a.checkIPv6MTU(self.PodCIDRs, mtu)
-	if a.notReady != nil {
-		return
-	}
-
-	content, err := a.files.Make(ctx, self.PodCIDRs, mtu, a.offeredServices())
-	if errors.Is(err, context.Canceled) {
-		return
-	}
-
-	a.pods.SetPodCIDRs(self.PodCIDRs, a.trigger)
-	switch {
-	case err != nil:
-		a.notReady = a.files.Invalid(err)
-	case a.dry || a.converged(a.pods.Essential()):
-		a.pods.SetConflist(content, self.PodCIDRs)
-		a.files.Set(content, self.PodCIDRs)
-	}
 }
 
 // podMTU returns the pod MTU, or 0 while it is undetermined. The findings have the reason, unless an essential
@@ -230,6 +186,9 @@ func (a *agent) podMTU() (int, reconcile.Findings) {
 				Fix:     "add it to an interface, or correct the node's address",
 			}}
 		}
+		if a.filter == nil { // Without a backend, the features choose the MTU of their networks.
+			return 0, nil
+		}
 
 		maxMTU = link.MTU - a.backend.Overhead()
 		if limit > maxMTU {
@@ -239,23 +198,6 @@ func (a *agent) podMTU() (int, reconcile.Findings) {
 	}
 
 	return min(maxMTU, cmp.Or(limit, maxMTU)), nil
-}
-
-// checkIPv6MTU returns a finding if the underlay's MTU is too small for IPv6 (RFC 8200, section 5). An explicit -mtu
-// is checked when the flags are validated.
-func (a *agent) checkIPv6MTU(podCIDRs []netip.Prefix, mtu int) reconcile.Findings {
-	const minIPv6MTU = 1280
-	if mtu >= minIPv6MTU || !slices.ContainsFunc(podCIDRs, func(p netip.Prefix) bool { return p.Addr().Is6() }) {
-		return nil
-	}
-
-	overhead := a.backend.Overhead()
-	return reconcile.Findings{{
-		Code: codes.PodMTU,
-		Message: fmt.Sprintf("the underlay's MTU of %d minus %d for the tunnel is %d, but pods with IPv6 need %d",
-			mtu+overhead, overhead, mtu, minIPv6MTU),
-		Fix: fmt.Sprintf("raise it to %d or more, or give the nodes only IPv4 Pod CIDRs", minIPv6MTU+overhead),
-	}}
 }
 
 // advertises reports whether a feature publishes the values of this node.
@@ -302,21 +244,4 @@ func (a *agent) blockers(r *status.Report, found reconcile.Findings) reconcile.F
 		return text.Lines(codes.NodesNotReceived, "", strings.Join(append([]string{reason}, r.Source...), ": "))
 	}
 	return status.Select(found, reconcile.Blocker)
-}
-
-// hostBlockers returns the faults that fail an ADD, or that would on a node without the files of an earlier agent.
-func (a *agent) hostBlockers(facts status.Facts, links []netif.Link, ofPods reconcile.Findings) reconcile.Findings {
-	found := append(a.files.Blockers(), facts.Failures()...)
-	for _, f := range ofPods {
-		if f.Code == codes.PluginUnavailable {
-			found = append(found, f)
-		}
-	}
-	if a.needsNotices() {
-		found = append(found, a.faults.Of(servePart)...)
-	}
-	if link, ok := host.Named(links, a.files.UsedBridge()); ok && !strings.HasPrefix(link.Alias, bridge.Mark) {
-		found = append(found, a.bridgeFindings(a.pods.Obstacles())...)
-	}
-	return status.WithLevel(reconcile.Blocker, found...)
 }

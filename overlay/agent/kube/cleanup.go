@@ -31,6 +31,7 @@ const referenceSelector = "app.kubernetes.io/name=cnikit"
 func (c *Cluster) cleanupCommand() agent.Command {
 	var own agents
 	var wait time.Duration
+	var secondary bool
 	return agent.Command{
 		Name:  "cleanup",
 		About: "remove the annotations and conditions of this network from the cluster",
@@ -38,14 +39,20 @@ func (c *Cluster) cleanupCommand() agent.Command {
 Waits until the agents' DaemonSet and pods are gone, then removes and prints this network's
 annotations and conditions on all Nodes and Pods. It is safe to repeat. If the keys have the
 prefix cnikit.io, it also waits for agents with the label ` + referenceSelector + ` in any
-namespace. If agents remain after -wait, it fails and removes nothing.`,
+namespace, and a secondary agent leaves them alone. If agents remain after -wait, it fails and
+removes nothing.`,
 		Flags: func(f *flag.FlagSet) {
+			secondary = cli.IsSecondary(f)
 			cli.PathVar(f, &c.Kubeconfig, "kubeconfig", c.Kubeconfig, "kubeconfig `file` (default: the pod's service account)")
 			f.StringVar(&own.namespace, "namespace", metav1.NamespaceSystem, "`name` of the agents' namespace")
 			f.StringVar(&own.selector, "selector", c.AgentSelector, "label `selector` of the agents' DaemonSet and pods")
 			f.DurationVar(&wait, "wait", 2*time.Minute, "fail if agents still exist after this `duration`")
 		},
 		Run: func(ctx context.Context, stdout io.Writer) error {
+			if secondary && c.prefix().IsDefault() { // These keys are the pod network's.
+				fmt.Fprintln(stdout, "nothing to do: this agent writes no annotations")
+				return nil
+			}
 			if own.selector == "" {
 				return cli.Invalid("-selector", "", "is empty, so running agents cannot be found",
 					"set it to their label, such as app.kubernetes.io/name=mynet, or set Cluster.AgentSelector in the program")

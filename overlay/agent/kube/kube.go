@@ -45,7 +45,8 @@ import (
 // and receives its parsed value. The zero value reads the Nodes with the pod's service account.
 type Cluster struct {
 	// AnnotationPrefix is a DNS name such as "mynet.example.com" that replaces "cnikit.io" in Node annotations and in
-	// the Pod condition. Without it the network shares these with the reference network.
+	// the Pod condition. Without it the network shares these with the reference network; a secondary agent then only
+	// reads the addresses there, and cannot advertise.
 	AnnotationPrefix string
 	// AgentSelector (-selector of cleanup) matches the labels of the agents' DaemonSet and pods, such as
 	// "app.kubernetes.io/name=mynet". cleanup waits until they are gone, and removes nothing without a selector.
@@ -134,6 +135,8 @@ type feature struct {
 	kind, types string // -source and -address-types
 	flags       *flag.FlagSet
 
+	secondary string // This is the network's name in a secondary agent, and otherwise empty.
+
 	name   string // of the node
 	node   *agent.Node
 	source *overlaykube.Source
@@ -163,6 +166,9 @@ func (k *feature) configure(c *agent.Config) error {
 	k.Disabled = k.kind == "file"
 	k.AddressTypes = text.List(k.types)
 	k.name = c.Node
+	if c.Secondary {
+		k.secondary = c.Network
+	}
 	if err := k.validate(); err != nil || k.Disabled || c.Source != nil {
 		return err
 	}
@@ -195,11 +201,20 @@ func (k *feature) validate() error {
 				`set the node's "tunnel" key in that file instead`)
 	case k.Disabled && (k.Events || k.Condition):
 		return errors.New("-events and -node-condition: need the Kubernetes API; set -source kube, or omit them")
+	case k.secondary != "" && k.Condition:
+		return errors.New("Cluster.Condition: the condition NetworkUnavailable belongs to the cluster's pod network; " +
+			"clear it, or clear Config.Secondary")
+	case k.borrowsKeys() && k.Advertise:
+		return errors.New("-advertise: the annotations with the prefix " + kubewatch.DefaultPrefix +
+			" belong to the cluster's pod network; set Cluster.AnnotationPrefix in the program, or omit the flag")
 	case k.Kubeconfig != "":
 		return cli.Absolute("-kubeconfig", k.Kubeconfig)
 	}
 	return nil
 }
+
+// borrowsKeys reports whether the annotations are those of another network, of which only the addresses apply.
+func (k *feature) borrowsKeys() bool { return k.secondary != "" && k.prefix().IsDefault() }
 
 func (k *feature) validatePublic() error {
 	invalid := func(s string) bool {
@@ -237,7 +252,7 @@ func (k *feature) newSource(log *slog.Logger, onError func(error)) (overlay.Sour
 	}
 
 	k.source, err = overlaykube.New(api.Config, overlaykube.Options{
-		Informer: api.Nodes, SiteLabel: k.SiteLabel, AnnotationPrefix: k.AnnotationPrefix,
+		Informer: api.Nodes, SiteLabel: k.SiteLabel, AnnotationPrefix: k.AnnotationPrefix, SkipTunnel: k.borrowsKeys(),
 		Log: log, OnError: onError, OnGood: func() { onError(nil) }, AddressTypes: k.AddressTypes,
 		OnAdvertiseError: k.onAdvertiseError,
 		OnEventError:     onWrite("events"),
@@ -278,7 +293,8 @@ func (k *feature) onAdvertiseError(err error) {
 	k.node.Warn("advertise", err)
 }
 
-// These are the Event reasons. The Node condition uses the first two.
+// These are the Event reasons. The Node condition uses the first two. Those of a secondary agent begin with
+// SecondaryNetwork instead.
 const (
 	reasonReady    = "PodNetworkReady"       // Normal: Pods can be attached, for the first time since the boot or again.
 	reasonNotReady = "PodNetworkNotReady"    // Warning: Pods cannot be attached; the message has the reason.
@@ -319,8 +335,12 @@ func (k *feature) report(now agent.Status, before *agent.Status) {
 // other nodes and of the API server, which every agent in the cluster would record.
 func (k *feature) eventsOf(s agent.Status) (events []overlaykube.Event) {
 	add := func(reason, message string) {
-		events = append(events,
-			overlaykube.Event{Node: k.name, Warning: reason != reasonReady, Reason: reason, Message: message})
+		e := overlaykube.Event{Node: k.name, Warning: reason != reasonReady, Reason: reason, Message: message}
+		if k.secondary != "" {
+			e.Reason = strings.Replace(reason, "PodNetwork", "SecondaryNetwork", 1)
+			e.Message = k.secondary + ": " + message
+		}
+		events = append(events, e)
 	}
 
 	if s.Ready {

@@ -1,6 +1,7 @@
 package cli
 
 import (
+	"cmp"
 	"errors"
 	"flag"
 	"fmt"
@@ -23,6 +24,10 @@ type Flags struct {
 	*flag.FlagSet
 	Arguments []string // as parsed, followed by the absolute form of each relative path
 	Values    []string // of the arguments that [Command].Arguments names
+
+	// Set these before the first group.
+	Omitted   []string // The command lacks these flags of the SDK, which keep their defaults.
+	Secondary bool     // See [IsSecondary].
 
 	groups   []group
 	sdk      *flag.FlagSet   // the SDK's flags, also the replaced ones
@@ -80,7 +85,7 @@ func Yielding(define func(*flag.FlagSet)) func(*flag.FlagSet) {
 		}
 
 		for _, one := range addedFlags(out.flags.sdk, define) {
-			if !out.flags.Replaced(one.Name) {
+			if !out.flags.Replaced(one.Name) && !slices.Contains(out.flags.Omitted, one.Name) {
 				copyFlag(set, one)
 			}
 		}
@@ -146,6 +151,20 @@ func (f *Flags) ProgramGroup(title string, define func(*flag.FlagSet)) {
 	}
 }
 
+// Reword changes the title of a group in the help, and the usage of some flags, by name.
+func (f *Flags) Reword(title, newTitle string, usage map[string]string) {
+	for i, g := range f.groups {
+		if g.title == title {
+			f.groups[i].title = newTitle
+		}
+		g.flags.VisitAll(func(one *flag.Flag) {
+			if !f.Replaced(one.Name) {
+				one.Usage = cmp.Or(usage[one.Name], one.Usage)
+			}
+		})
+	}
+}
+
 // Hide omits the groups defined so far from the help.
 func (f *Flags) Hide() { f.groups = nil }
 
@@ -195,6 +214,13 @@ func Given(f *flag.FlagSet, name string) (given bool) {
 		out.flags.Visit(func(one *flag.Flag) { given = given || one.Name == name })
 	}
 	return given
+}
+
+// IsSecondary reports whether a set has the flags of a secondary agent. It serves the commands of features, which
+// get no configuration.
+func IsSecondary(f *flag.FlagSet) bool {
+	out, ok := f.Output().(output)
+	return ok && out.flags.Secondary
 }
 
 // String lists each flag that was set, once and with its final value.

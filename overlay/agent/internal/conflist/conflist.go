@@ -38,6 +38,11 @@ const (
 	LoopbackType  = "loopback"
 )
 
+// IsStandard reports whether a type is that of a plugin of the reference network.
+func IsStandard(kind string) bool {
+	return slices.Contains([]string{BridgeType, PTPType, plugin.Type, portmapType, bandwidthType, NoticesType}, kind)
+}
+
 // Settings describe the conflist and the executables. Call [Settings.Load] before other methods.
 type Settings struct {
 	Program string // the owner in the record of installed executables
@@ -62,6 +67,9 @@ type Settings struct {
 	Builtin      cni.Builtin // the plugins whose source is this program
 	Replace      bool
 
+	// Secondary means that there is no conflist and no loopback, and that the executables are only those of Builtin.
+	Secondary bool
+
 	// addNeedsReady is set under an agent. The conflist outlasts a reboot, after which the machine may be another Node
 	// with other Pod CIDRs, and lacks the rules of an encrypting backend.
 	addNeedsReady bool
@@ -84,6 +92,14 @@ type Settings struct {
 // Load reads the template and looks for the executables. The template may be absent, because Kubernetes mounts it from
 // an optional ConfigMap. An invalid one is not an error, because an agent works without it.
 func (s *Settings) Load(ctx context.Context, log *slog.Logger) {
+	if s.Secondary {
+		s.keys = []Keys{{}}
+		if s.BinDir != "" {
+			s.bundled = slices.Sorted(maps.Keys(s.Builtin))
+		}
+		return
+	}
+
 	s.portsRefused = sync.OnceValue(func() error { return tryPorts(ctx) })
 
 	s.chainEntries, s.badChain = s.parseChain()

@@ -171,7 +171,7 @@ func (s Settings) Explain(err error) error {
 	if !errors.Is(err, install.ErrForeign) {
 		return err
 	}
-	if s.Plugin != "bridge" {
+	if s.Plugin != "bridge" && !s.Secondary {
 		return fmt.Errorf("%w (to replace it, run %s install -replace -plugin=%s -keep-plugin=false)",
 			err, s.Program, s.Plugin)
 	}
@@ -212,6 +212,10 @@ func (s Settings) Install(ctx context.Context, podCIDRs []netip.Prefix, mtu int,
 		return err
 	}
 	log.Info("plugins are in place", "directory", s.BinDir, "names", s.bundled)
+	if s.Secondary {
+		return nil
+	}
+
 	if s.unusable != nil && s.Template != nil && !errors.Is(s.unusable, fs.ErrNotExist) {
 		log.Warn("the plugins of the template may be missing", "reason", s.unusable)
 	}
@@ -408,9 +412,7 @@ func (s Settings) newVersions() *install.Versions {
 // plugin without it fails every pod. Without -bin-dir it cannot execute plugins: ours support 1.1.0 in all releases,
 // and other plugins count as older.
 func (s Settings) commonVersions(ctx context.Context, versions *install.Versions, conflist []byte) ([]byte, error) {
-	foreign := func(name string) bool {
-		return !slices.Contains([]string{BridgeType, PTPType, plugin.Type, portmapType, bandwidthType, NoticesType}, name)
-	}
+	foreign := func(name string) bool { return !IsStandard(name) }
 	if list, err := chain.Parse(conflist); err == nil && s.BinDir == "" &&
 		!slices.ContainsFunc(list.PluginTypes(), foreign) {
 		return conflist, nil

@@ -39,9 +39,9 @@ type Keeper struct {
 	ResultDirs   []string           // where the runtime may cache the result of each ADD
 
 	log         *slog.Logger
-	target      opaque.Table[string, install.File]
-	executables *install.Executables // nil: something else installs the plugins
-	loopback    *install.Executables // nil: the agent does not ship it
+	target      opaque.Table[string, install.File] // It keeps the conflist, and is nil in a secondary agent.
+	executables *install.Executables               // nil: something else installs the plugins
+	loopback    *install.Executables               // nil: the agent does not ship it
 	needed      []reconcile.Target
 	versions    *install.Versions
 
@@ -82,6 +82,10 @@ func NewKeeper(ctx context.Context, s Settings, log *slog.Logger, after []reconc
 		}
 		k.needed = append(k.needed, k.executables)
 	}
+	if s.Secondary {
+		return k, nil
+	}
+
 	if source := s.loopbackSource(ctx); source != "" {
 		if k.loopback, err = s.newLoopback(source); err != nil {
 			return nil, err
@@ -106,19 +110,29 @@ func (k *Keeper) Targets() (targets []reconcile.Target) {
 			targets = append(targets, programs)
 		}
 	}
+	return k.withConflist(targets)
+}
+
+// withConflist appends the target of the conflist, if there is one.
+func (k *Keeper) withConflist(targets []reconcile.Target) []reconcile.Target {
+	if k.target == nil {
+		return targets
+	}
 	return append(targets, k.target)
 }
 
 // Needed returns the targets that every pod needs: the conflist, and all that it waits for.
-func (k *Keeper) Needed() []reconcile.Target { return append(slices.Clone(k.needed), k.target) }
+func (k *Keeper) Needed() []reconcile.Target { return k.withConflist(slices.Clone(k.needed)) }
 
 // Files returns the files that affect the targets, each with a function to call after a change.
 func (k *Keeper) Files(trigger func(...reconcile.Target)) map[string]func() {
 	files := map[string]func(){}
-	for _, dir := range slices.Concat(k.pluginDirs(), []string{k.Dir, k.dropInDir()}) { // other programs add to each
-		files[filepath.Join(dir, watch.AnyFile)] = func() { trigger(k.target) }
+	if k.target != nil {
+		for _, dir := range slices.Concat(k.pluginDirs(), []string{k.Dir, k.dropInDir()}) { // other programs add to each
+			files[filepath.Join(dir, watch.AnyFile)] = func() { trigger(k.target) }
+		}
+		files[k.Path()] = func() { trigger(k.target) }
 	}
-	files[k.Path()] = func() { trigger(k.target) }
 
 	for _, name := range k.bundled {
 		files[filepath.Join(k.BinDir, name)] = func() { trigger(k.executables) }
@@ -233,10 +247,15 @@ func (s Settings) Attaches(podCIDRs []netip.Prefix) bool {
 		}
 	}
 
+	return s.HasPlugins(c.PluginTypes())
+}
+
+// HasPlugins reports whether the runtime finds these plugins, as far as the agent can see.
+func (s Settings) HasPlugins(types []string) bool {
 	missing := func(name string) bool {
 		return !slices.Contains(s.embeddedIPAM, name) && !host.IsExecutable(filepath.Join(s.BinDir, name))
 	}
-	return s.BinDir == "" || !slices.ContainsFunc(c.PluginTypes(), missing)
+	return s.BinDir == "" || !slices.ContainsFunc(types, missing)
 }
 
 // Findings returns the faults of conflist and plugins that the keeper does not repair.

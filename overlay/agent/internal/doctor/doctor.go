@@ -74,7 +74,9 @@ func (d *Doctor) directories() (found reconcile.Findings) {
 
 // Nodes prints the local node and the topology's problems. faults are the source's errors.
 func (d *Doctor) Nodes(ctx context.Context, own string, t overlay.Topology, faults reconcile.Findings) {
-	d.observeFlannel(ctx, t)
+	if !d.Files.Secondary {
+		d.observeFlannel(ctx, t)
+	}
 
 	var good string
 	var others reconcile.Findings
@@ -87,8 +89,11 @@ func (d *Doctor) Nodes(ctx context.Context, own string, t overlay.Topology, faul
 	}
 
 	if t.Self != nil {
-		good = fmt.Sprintf("%s at %v with pods in %s; peers: %d",
-			t.Self.Name, t.Self.Underlay, text.Cell(t.Self.PodCIDRs), len(t.Peers))
+		pods := ""
+		if len(t.Self.PodCIDRs) > 0 {
+			pods = " with pods in " + text.Cell(t.Self.PodCIDRs)
+		}
+		good = fmt.Sprintf("%s at %v%s; peers: %d", t.Self.Name, t.Self.Underlay, pods, len(t.Peers))
 	}
 	d.Check("nodes", good, faults...)
 
@@ -113,9 +118,14 @@ func (d *Doctor) Routes(found reconcile.Findings) {
 	d.Check("routes", good, found...)
 }
 
-// Host checks the runtime, the plugins, the mounts, and the remains of other networks.
+// Host checks the runtime, the plugins, the mounts, and the remains of other networks. For a secondary agent, it
+// checks only that the runtime uses the directory of the plugins.
 func (d *Doctor) Host() {
 	d.checkRuntime()
+	if d.Files.Secondary {
+		return
+	}
+
 	d.checkPlugins()
 	d.checkNetNSMount()
 	d.checkLeftovers()

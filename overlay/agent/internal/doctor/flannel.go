@@ -38,6 +38,9 @@ func (d *Doctor) notePending(format string, args ...any) {
 // Migration names the next step of a migration from flannel, and must follow all other checks. It never advises
 // changing a single node, because the other nodes may still send to its devices.
 func (d *Doctor) Migration(ctx context.Context) {
+	if d.Files.Secondary { // Flannel may be the pod network, and stay.
+		return
+	}
 	if d.observed == nil {
 		d.observeFlannel(ctx, overlay.Topology{})
 	}

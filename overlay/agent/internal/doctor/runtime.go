@@ -44,7 +44,7 @@ func (d *Doctor) checkRuntime() {
 	)...)
 
 	switch {
-	case !c.RunsLoopback || host.HasPlugin(d.HostRoot, binDirs, conflist.LoopbackType):
+	case d.Files.Secondary, !c.RunsLoopback || host.HasPlugin(d.HostRoot, binDirs, conflist.LoopbackType):
 	case d.Files.Installed(d.HostRoot, binDirs):
 		d.Fail("runtime", d.Files.LacksLoopback(binDirs))
 	default: // before the installation

@@ -30,6 +30,8 @@ type Settings struct {
 	Within cli.Prefixes
 	Link   string
 	Direct string
+
+	SkipPodCIDRs bool // A secondary agent sets it.
 }
 
 // Flags defines the flags of the settings.
@@ -67,7 +69,7 @@ func (s Settings) Validate() error {
 // Policy returns the planner's policy for node IPs within these prefixes.
 func (s Settings) Policy(within []netip.Prefix) overlay.Policy {
 	return overlay.Policy{
-		DirectOnLink: s.Direct == "same-link", AlwaysDirect: s.Direct == "always",
+		DirectOnLink: s.Direct == "same-link", AlwaysDirect: s.Direct == "always", SkipPodCIDRs: s.SkipPodCIDRs,
 		Address: &overlay.AddressPolicy{Family: families()[s.Family], Within: within},
 	}
 }

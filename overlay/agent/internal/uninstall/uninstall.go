@@ -34,7 +34,7 @@ import (
 // Settings describe the network to remove. A file or bridge whose name is empty stays.
 type Settings struct {
 	Files   conflist.Settings
-	Backend overlay.Backend
+	Backend overlay.Backend // A secondary agent may have none.
 	Filter  filter.Config
 	Flannel flannel.Config
 
@@ -63,6 +63,10 @@ func Run(ctx context.Context, s Settings) error {
 		return fmt.Errorf("nothing is removed: %w", err)
 	}
 	defer unlock()
+
+	if s.Files.Secondary {
+		return removal{Settings: s}.removeSecondary(ctx)
+	}
 
 	// An earlier uninstall may have been killed while the conflist was set aside.
 	if err := s.Files.PutBack(); err != nil {
@@ -109,6 +113,11 @@ func (r removal) remove(ctx context.Context) error {
 	}
 
 	err = errors.Join(err, r.removeRepairs(ctx), r.removeRules(ctx, bridgeErr == nil), r.removeState(ctx))
+	return r.removePlugins(ctx, err)
+}
+
+// removePlugins is the last step. err has the failures of the others.
+func (r removal) removePlugins(ctx context.Context, err error) error {
 	switch {
 	case r.Files.BinDir == "":
 		return err
@@ -181,6 +190,10 @@ func (r removal) removeDroppedPolicies() error {
 }
 
 func (r removal) removeBackend(ctx context.Context) error {
+	if r.Backend == nil {
+		return nil
+	}
+
 	c := r.Filter
 	c.SkipSources = true // the agent may have run with an open tunnel
 	backend, err := filter.New(r.Backend, c)
@@ -264,7 +277,7 @@ func (r removal) inventory() []string {
 		file("conflist", r.Files.Path())
 	}
 
-	desc := r.Backend.Describe()
+	desc, _ := overlay.Describe(r.Backend)
 	links, _ := host.Links() // after an error, the list is without interfaces
 	for _, link := range links {
 		sameKind := link.Kind != "" && link.Kind == desc.DeviceKind
