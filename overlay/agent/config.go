@@ -14,6 +14,7 @@ import (
 
 	"github.com/cnikit/cnikit/cni"
 	"github.com/cnikit/cnikit/cni/install"
+	"github.com/cnikit/cnikit/internal/names"
 	"github.com/cnikit/cnikit/ipam/hostlocal"
 	"github.com/cnikit/cnikit/overlay"
 	"github.com/cnikit/cnikit/overlay/agent/internal/cli"
@@ -173,7 +174,7 @@ func (c Config) withDefaults() Config {
 	c.Network = cmp.Or(c.Network, referenceNetwork)
 	c.Node = cmp.Or(c.Node, os.Getenv("NODE_NAME"))
 	c.DataDir = cmp.Or(c.DataDir, hostlocal.DefaultDataDir)
-	c.StatusFile = cmp.Or(c.StatusFile, "/run/"+c.Network+"/status.json")
+	c.StatusFile = cmp.Or(c.StatusFile, names.StatusFile(c.Network))
 	if !c.Secondary {
 		c.Conflist.Dir = cmp.Or(c.Conflist.Dir, "/etc/cni/net.d")
 		c.Conflist.Name = cmp.Or(c.Conflist.Name, "10-"+c.Network+".conflist")

@@ -152,7 +152,7 @@ func (a *agent) admit(ctx context.Context, command cni.Command) error {
 
 // withKeyLock calls the handler after the earlier requests and queued DELs of the attachment.
 func (a *agent) withKeyLock(ctx context.Context, r wire.Request, conn *net.UnixConn) ([]byte, error) {
-	if r.Command == cni.CommandStatus || r.Command == cni.CommandVersion || r.Service == wire.Node {
+	if r.Command == cni.CommandStatus || r.Command == cni.CommandVersion || r.AsksOnly() {
 		return a.call(ctx, r)
 	}
 
@@ -212,10 +212,23 @@ func (a *agent) service(path string) func(context.Context, cni.Invocation) ([]by
 		}
 	case path == wire.Notices && a.Notices != nil:
 		return a.Notices.handle
-	case path == wire.Node && a.MTU != nil:
-		return func(context.Context, cni.Invocation) ([]byte, error) {
-			return json.Marshal(wire.NodeFacts{MTU: a.MTU()})
+	case path == wire.Node:
+		return a.nodeFacts
+	}
+
+	for _, answer := range a.Answers {
+		if path == wire.Query(answer.Query) {
+			return answer.handle
 		}
 	}
 	return nil
+}
+
+// nodeFacts is served even without an MTU, because remote.Client.Ready asks for it.
+func (a *agent) nodeFacts(context.Context, cni.Invocation) ([]byte, error) {
+	var facts wire.NodeFacts
+	if a.MTU != nil {
+		facts.MTU = a.MTU()
+	}
+	return json.Marshal(facts)
 }

@@ -39,6 +39,9 @@ type Server struct {
 	// Notices serves remote.Client.Notices.
 	Notices *Notices
 
+	// Answers serve remote.Query.Ask. Each query has one answer.
+	Answers []Answer
+
 	// Gone reports whether an attachment has certainly ended, although no DEL has arrived. The server asks it for each
 	// record of Notices at every Resync, and treats true like a DEL. Nil: records stay until a DEL, GC or restart.
 	Gone   func(Attachment) bool
@@ -116,15 +119,15 @@ func (s Server) validate() error {
 	switch {
 	case !filepath.IsAbs(s.Socket):
 		return errors.New("the path is not absolute")
-	case s.Plugin == nil && s.IPAM == nil && s.Notices == nil && s.MTU == nil:
-		return errors.New("the server does not have a service; set Plugin, IPAM, Notices or MTU")
+	case s.Plugin == nil && s.IPAM == nil && s.Notices == nil && s.MTU == nil && len(s.Answers) == 0:
+		return errors.New("the server does not have a service; set Plugin, IPAM, Notices, Answers or MTU")
 	case s.Notices != nil && s.Notices.Dir == "":
 		return errors.New("Notices.Dir is empty; set it to a directory for the records")
 	case min(s.Timeout, s.ReplayTime, s.Grace) < 0:
 		return fmt.Errorf("one of Timeout=%v, ReplayTime=%v and Grace=%v is negative; use 0 for the default",
 			s.Timeout, s.ReplayTime, s.Grace)
 	}
-	return nil
+	return validateAnswers(s.Answers)
 }
 
 // lock reserves the socket. During an upgrade the new agent may start before the old one has exited.

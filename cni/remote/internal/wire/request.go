@@ -20,7 +20,15 @@ const (
 	IPAM    = "/v1/ipam"
 	Notices = "/v1/notices"
 	Node    = "/v1/node"
+
+	queries = "/v1/query/"
 )
+
+// Query returns the HTTP path of a query.
+func Query(name string) string { return queries + url.PathEscape(name) }
+
+// SameRelease is the fix for a question or an answer that does not decode.
+const SameRelease = "give the query the same types in plugin and agent, or finish the upgrade"
 
 // These are the HTTP response statuses. All but StatusOK come with a CNI error document.
 const (
@@ -52,6 +60,9 @@ type Request struct {
 	cni.Invocation
 }
 
+// AsksOnly reports whether a request only asks for facts. It then needs no attachment, and waits for no other request.
+func (r Request) AsksOnly() bool { return r.Service == Node || strings.HasPrefix(r.Service, queries) }
+
 // Target returns the service and the variables as path and query of a URL.
 func (r Request) Target() string {
 	query := url.Values{"env": r.Env}
@@ -80,6 +91,9 @@ func ParseRequest(target string, config []byte) (Request, error) {
 		IfName: query.Get("CNI_IFNAME"), Args: query.Get("CNI_ARGS"), Path: filepath.SplitList(query.Get("CNI_PATH")),
 		Env: query["env"], Config: config,
 	}}
+	if r.AsksOnly() {
+		return r, nil
+	}
 	return r, r.Validate()
 }
 

@@ -22,7 +22,7 @@ import (
 	"github.com/cnikit/cnikit/cni"
 	"github.com/cnikit/cnikit/cni/chain"
 	"github.com/cnikit/cnikit/cni/install"
-	"github.com/cnikit/cnikit/ipam/hostlocal"
+	"github.com/cnikit/cnikit/internal/names"
 	"github.com/cnikit/cnikit/ipam/plugin"
 	"github.com/cnikit/cnikit/overlay/agent/internal/cli"
 	"github.com/cnikit/cnikit/overlay/agent/internal/host"
@@ -247,17 +247,11 @@ func (s Settings) Path() string { return filepath.Join(s.Dir, s.Name) }
 // RulesDir returns the directory with the plugins' records of their nftables rules.
 func (s Settings) RulesDir() string { return filepath.Join(s.RunDir, "rules-"+s.Network) }
 
-// RemoteDir returns the directory with the plugins' socket, the queued DELs and the pod records. It is next to the
-// leases, which survive a reboot and have the same path for agent and plugins. It cannot collide with them, because a
-// network name never begins with a dot.
-func RemoteDir(dataDir, network string) string {
-	return filepath.Join(cmp.Or(dataDir, hostlocal.DefaultDataDir), ".cnikit-agent", network)
-}
+// RemoteDir returns the directory with the plugins' socket, the queued DELs and the pod records.
+func RemoteDir(dataDir, network string) string { return names.AgentDir(dataDir, network) }
 
 // Socket returns the path of the socket for plugins.
-func Socket(dataDir, network string) string {
-	return filepath.Join(RemoteDir(dataDir, network), "agent.sock")
-}
+func Socket(dataDir, network string) string { return names.AgentSocket(dataDir, network) }
 
 // RecordsDir returns the directory with a record of each pod.
 func RecordsDir(dataDir, network string) string {
