@@ -115,7 +115,7 @@ func (a *agent) servePlugins(ctx context.Context) error {
 	}
 	s := server.Server{
 		Socket: conflist.Socket(o.DataDir, o.Network), IPAM: plugin.Plugin().Handler(), Notices: notices,
-		Ready: a.readyForPods, Log: a.log, Resync: o.engine.Resync,
+		Answers: a.answers(), Ready: a.readyForPods, Log: a.log, Resync: o.engine.Resync,
 		Gone: func(pod server.Attachment) bool { return pod.Link != "" && lostLink(pod) }, // macvlan has no link here
 		MTU: func() int {
 			mtu, _ := a.podMTU() // the status has the error
@@ -129,7 +129,7 @@ func (a *agent) servePlugins(ctx context.Context) error {
 			if err := notices.Restore(ctx, lostLink); err != nil {
 				a.log.Warn("cannot restore the records of some pods", "error", err)
 			}
-			return nil
+			return a.linkSocket()
 		},
 	}
 
@@ -138,13 +138,12 @@ func (a *agent) servePlugins(ctx context.Context) error {
 		return s.Run(ctx)
 	}
 
-	if o.Serve == (Services{}) {
+	if !a.servesNewPods() {
 		a.serveEarlierPods(ctx, run)
 		return nil
 	}
 
-	warn := func(err error) { a.faults.Warn(servePart, text.Findings(codes.PartFailed, servePart, err)) }
-	status.Retry(ctx, servePart, status.QuickRetry, warn, func(ctx context.Context) error {
+	status.Retry(ctx, servePart, status.QuickRetry, a.warnOfServer, func(ctx context.Context) error {
 		err := run(ctx)
 		if err != nil && a.needsNotices() {
 			return fmt.Errorf("new pods wait: %w", err)
@@ -152,6 +151,19 @@ func (a *agent) servePlugins(ctx context.Context) error {
 		return err
 	})
 	return nil
+}
+
+// servesNewPods reports whether the plugins of new pods call the agent.
+func (a *agent) servesNewPods() bool { return a.opts.Serve != (Services{}) || len(a.answers()) > 0 }
+
+// warnOfServer reports why the agent cannot serve its plugins; nil ends that. A plugin that has a question cannot
+// work alone, so the fault then also stops a rollout.
+func (a *agent) warnOfServer(err error) {
+	found := text.Findings(codes.PartFailed, servePart, err)
+	if len(a.answers()) > 0 {
+		found = append(found, status.WithLevel(reconcile.Blocker, found...)...)
+	}
+	a.faults.Warn(servePart, found)
 }
 
 // serveEarlierPods runs the server if an earlier agent has served plugins. New pods don't need it, so a failure is only

@@ -26,6 +26,7 @@ func (n *Node) watchHooks(ctx context.Context, h Hooks) Hooks {
 	h.PodAdded = n.watchPodHook("PodAdded", status.ForNewPod, h.PodAdded)
 	h.PodRemoved = n.watchPodHook("PodRemoved", status.ForRequest, h.PodRemoved)
 	h.PodCheck = n.watchPodHook("PodCheck", status.ForRequest, h.PodCheck)
+	h.Answers = n.watchAnswers(h.Answers)
 	h.Run = watchTask(watch("Run", status.Endless), h.Run)
 
 	h.Optional = watchGetter(inAgent("Optional"), h.Optional)
@@ -146,7 +147,7 @@ func (a *agent) stuckHooks() reconcile.Findings {
 // checkRestored fails while the plugins wait for the replay of the running pods. A hook that hangs there is reported
 // only after a while, and a rollout must not move on meanwhile.
 func (a *agent) checkRestored() error {
-	if a.opts.Serve == (Services{}) || !a.restoring.Load() {
+	if !a.servesNewPods() || !a.restoring.Load() {
 		return nil
 	}
 
