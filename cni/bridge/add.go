@@ -59,7 +59,12 @@ type attachment struct {
 	firstOnBridge bool // no ADD had succeeded on the bridge when this one joined it
 }
 
-func (a *attachment) precheck(context.Context) error { return checkBridge(a.Node, a.config) }
+func (a *attachment) precheck(context.Context) error {
+	if a.config.Segment {
+		return a.findSegment()
+	}
+	return checkBridge(a.Node, a.config)
+}
 
 // connect allocates the addresses before it creates the link, so that the attachment is
 // complete before packets pass.

@@ -17,6 +17,9 @@ import (
 // It holds the node's lock, so that a concurrent ADD that fails does not remove a
 // bridge or address that this ADD uses.
 func (a *attachment) join(ctx context.Context) error {
+	if a.config.Segment {
+		return a.joinSegment()
+	}
 	if joined, err := a.joinReady(ctx); joined || err != nil {
 		return err
 	}

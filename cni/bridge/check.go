@@ -25,6 +25,9 @@ func check(ctx context.Context, a *pair.Attachment, r *cni.Request[Config]) erro
 // checkNode looks at the node's side: the bridge, its addresses and the port.
 func checkNode(a *pair.Attachment, r *cni.Request[Config]) error {
 	c := r.Config
+	if c.Segment {
+		return checkSegment(a, c)
+	}
 	if err := checkBridge(a.Node, c); err != nil {
 		return err
 	}

@@ -22,6 +22,10 @@ type Config struct {
 	// "cni0".
 	Bridge string `json:"bridge"`
 
+	// Segment says that Bridge belongs to a layer 2 segment of package overlay/agent/segments. The plugin then only adds
+	// a port, and refuses the keys that would change the bridge or the node. Bridge has no default, and only ADD needs it.
+	Segment bool `json:"segment"`
+
 	// IsGateway gives the bridge the gateway addresses and lets the node forward. An
 	// IPAM plugin that names no gateway gets the first address of the subnet. Without an
 	// IPAM plugin it has no effect, as in the reference plugin.
@@ -144,6 +148,10 @@ func (c Config) Validate() error {
 			Fix: "use up to 15 letters, digits, dots, dashes and underscores, such as " + defaultBridge}
 	}
 
+	if err := c.validateSegment(); err != nil {
+		return err
+	}
+
 	return cmp.Or(pair.CheckMTU(c.MTU, "omit it to use the MTU of the bridge"), c.shared().ValidateReady(),
 		c.IPAM.validate(), pair.CheckBackend(c.IPMasqBackend), pair.CheckRulesDir(c.RulesDir), pair.CheckLink(c.Link),
 		c.validateVLANs(), c.validateModes())
@@ -168,6 +176,9 @@ func (c Config) validateModes() error {
 
 // shared returns the configuration that other plugins have, too.
 func (c Config) shared() pair.Config {
+	if c.Segment {
+		return c.sharedOnSegment()
+	}
 	return pair.Config{
 		Mark: pair.Bridge, IPAM: c.IPAM.Type, Notify: c.Notify, DNS: c.DNS, MTU: c.MTU,
 		Masquerade: c.IPMasq && c.IPAM.Type != "", CheckSource: c.MACSpoofCheck, Probe: c.EnableDAD,

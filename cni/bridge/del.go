@@ -12,6 +12,10 @@ import (
 )
 
 func del(ctx context.Context, a *pair.Attachment, r *cni.Request[Config]) error {
+	if r.Config.Segment { // No other plugin has served a segment, so a link without our alias is another network's.
+		return a.Del(ctx, func(netif.Link) bool { return false })
+	}
+
 	routeErr := deleteHostRoutes(a, r.Config)
 	delErr := a.Del(ctx, func(host netif.Link) bool { return isPort(a, r, host) })
 	return errors.Join(routeErr, delErr)

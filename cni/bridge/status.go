@@ -14,6 +14,9 @@ func status(ctx context.Context, a *pair.Attachment, r *cni.Request[Config]) err
 	if err := a.CheckReady(ctx); err != nil {
 		return cni.Errorf(cni.CodeNotAvailable, "%w", err)
 	}
+	if r.Config.Segment { // Only the agent knows whether the segment is ready.
+		return a.Status(ctx, nil)
+	}
 	if err := checkBridge(a.Node, r.Config); err != nil {
 		return cni.Errorf(cni.CodeNotAvailable, "%w", err)
 	}

@@ -92,6 +92,7 @@ func linkOf(link netlink.Link) Link {
 		MAC:     attrs.HardwareAddr,
 		MTU:     attrs.MTU,
 		Alias:   attrs.Alias,
+		Group:   attrs.Group,
 		Up:      attrs.RawFlags&unix.IFF_UP != 0,
 		Carrier: attrs.RawFlags&unix.IFF_LOWER_UP != 0,
 		Running: attrs.RawFlags&unix.IFF_RUNNING != 0,

@@ -17,7 +17,7 @@ import (
 func (c *Conn) Link(name string) (netlink.Link, error) { return c.getByName(name, wholeLink) }
 
 // BriefLink is [Conn.Link] for a fraction of the memory. The link may have only its type, index, name, alias,
-// MAC address, MTU, RawFlags, OperState, master, parent and VlanFiltering.
+// MAC address, MTU, group, RawFlags, OperState, master, parent and VlanFiltering.
 func (c *Conn) BriefLink(name string) (netlink.Link, error) { return c.getByName(name, briefLink) }
 
 func (c *Conn) getByName(name string, decode linkDecoder) (netlink.Link, error) {
@@ -108,6 +108,8 @@ func briefLink(message []byte) (netlink.Link, error) {
 			attrs.OperState = netlink.LinkOperState(value[0])
 		case unix.IFLA_MASTER:
 			attrs.MasterIndex = int32At(value, 0)
+		case unix.IFLA_GROUP:
+			attrs.Group = uint32(int32At(value, 0))
 		case unix.IFLA_LINK:
 			attrs.ParentIndex = int32At(value, 0)
 		case unix.IFLA_LINKINFO:

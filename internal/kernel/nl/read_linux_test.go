@@ -229,7 +229,7 @@ func TestBriefLinksAgreeWithWholeOnes(t *testing.T) {
 	require.NoError(t, c.AddLink(&netlink.Veth{LinkAttrs: attrs("port"), PeerName: "end"}))
 	port := byName("port")
 	require.NoError(t, errors.Join(c.SetMaster(port, byName("left")), c.SetMaster(port, byName("used")),
-		c.SetAlias(port, "an alias"), c.SetMTU(port, 1400)))
+		c.SetAlias(port, "an alias"), c.SetMTU(port, 1400), c.SetGroup(port, 7)))
 	brief := func(l netlink.Link, err error) []any {
 		require.NoError(t, err)
 		a := l.Attrs()
@@ -237,7 +237,7 @@ func TestBriefLinksAgreeWithWholeOnes(t *testing.T) {
 		filters := bridge != nil && bridge.VlanFiltering != nil && *bridge.VlanFiltering
 		return []any{
 			l.Type(), a.Index, a.Name, a.Alias, a.HardwareAddr, a.MTU, a.RawFlags, a.OperState, a.MasterIndex,
-			a.ParentIndex, filters,
+			a.ParentIndex, a.Group, filters,
 		}
 	}
 	links, err := c.Links()
