@@ -10,6 +10,10 @@
 // [Node.Start] fails the test within seconds if the agent exits, or cannot get past a fault. To test such a failure,
 // call [Node.TryStart], which returns the reason.
 //
+// [Node.AddPod] attaches a pod to the node's pod network, and [Pod.TryAttach] to a further one, as Multus does. If your
+// agent is secondary, the node has no pod network, so begin with [Node.NewPod]. [Pod.Check] and [Node.GC] send the
+// other commands of a runtime.
+//
 // Each node has a bpffs of its own at /sys/fs/bpf, which its agents and plugins share until the test ends. The test
 // opens a pinned map at node.Path("/sys/fs/bpf/..."), and serves an extension by passing
 // node.Path("/run/cnikit/extensions/NAME/plugin.sock") to Start of package extensiontest. A user namespace has no

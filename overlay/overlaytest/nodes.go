@@ -2,18 +2,15 @@ package overlaytest
 
 import (
 	"context"
-	"crypto/rand"
 	"errors"
 	"fmt"
 	"io/fs"
-	"net/netip"
 	"os"
 	"os/exec"
 	"path/filepath"
 	"slices"
 	"strings"
 	"testing"
-	"time"
 
 	"github.com/cnikit/cnikit/cni/chain"
 	"github.com/cnikit/cnikit/cni/cnitest"
@@ -57,6 +54,9 @@ type Node struct {
 	cluster *cluster
 	machine *rig.Node
 	agent   *rig.Process // nil while none should run
+
+	pods     []*Pod                 // These have an attachment that is not deleted.
+	networks map[string]*chain.List // These are the networks that TryAttach has tried, by their text.
 }
 
 // A cluster has what the nodes of one test share.
@@ -259,95 +259,4 @@ func (n *Node) Run(args ...string) (string, error) {
 		err = fmt.Errorf("%s on %s: %w: %s", strings.Join(args, " "), n.Name, err, strings.TrimSpace(stderr.String()))
 	}
 	return stdout.String(), err
-}
-
-// A Pod is a network namespace that is attached to a [Node].
-type Pod struct {
-	*cnitest.Namespace
-	IPs []netip.Addr // from the result of ADD
-
-	node       *Node
-	attachment chain.Attachment
-}
-
-// AddPod attaches a new pod as a container runtime does: with one ADD, by the first conflist in /etc/cni/net.d and the
-// plugins in /opt/cni/bin. If name is like "shop/web", the plugins get this Kubernetes namespace and pod name.
-func (n *Node) AddPod(name string) *Pod {
-	n.cluster.Helper()
-	p, err := n.TryAddPod(name, nil)
-	n.cluster.must(err, fmt.Sprintf("add the pod %s to %s", name, n.Name))
-	return p
-}
-
-// TryAddPod is like [Node.AddPod], but returns the error if a plugin refuses the pod. It passes capability arguments,
-// such as "portMappings", to the plugins that declare them. A pod's annotations are the capability
-// "io.kubernetes.cri.pod-annotations", with a map[string]string.
-func (n *Node) TryAddPod(name string, capabilities map[string]any) (*Pod, error) {
-	c := n.cluster
-	c.Helper()
-	c.requireAgents()
-
-	p := &Pod{Namespace: rig.NewNamespace(c), node: n}
-	p.attachment = chain.Attachment{
-		ContainerID: strings.ToLower(rand.Text()), NetNS: p.Path(), IfName: "eth0", Args: rig.KubeletArgs(name),
-		Capabilities: capabilities,
-	}
-
-	c.must(os.Symlink(p.Path(), p.netNSLink()), "create a pod")
-	ips, err := rig.Attach(c, n.runner(), n.conflist(), p.attachment)
-	if err != nil { // the runner has rolled the ADD back
-		c.must(errors.Join(os.Remove(p.netNSLink()), p.Remove()), "remove a refused pod")
-		return nil, err
-	}
-
-	p.IPs = ips
-	return p, nil
-}
-
-// netNSLink returns the path of the symlink through which the agent finds the pod's namespace.
-func (p *Pod) netNSLink() string { return p.node.Path("/run/netns/" + p.attachment.ContainerID) }
-
-func (n *Node) runner() chain.Runner {
-	return n.machine.Runner(n.cluster, binDir, n.Path(chain.DefaultCacheDir))
-}
-
-func (n *Node) conflist() *chain.List {
-	c := n.cluster
-	c.Helper()
-	names, _ := fs.Glob(os.DirFS(n.Path(confDir)), "*.conflist") // the pattern is valid
-	if len(names) == 0 {
-		c.Fatalf("%s has no conflist in %s; start its agent, with that directory as -conf-dir", n.Name, confDir)
-	}
-
-	list, err := chain.Load(n.Path(confDir + "/" + names[0]))
-	c.must(err, "read the conflist of "+n.Name)
-	return list
-}
-
-// Reach waits until each IP of the other pod answers a ping. It waits because a ready node may not have its routes
-// yet. For a single packet use [cnitest.Namespace.Ping], and to count losses [cnitest.OpenUDP].
-func (p *Pod) Reach(other *Pod) {
-	c := p.node.cluster
-	c.Helper()
-	if len(other.IPs) == 0 {
-		c.Fatalf("the pod on %s has no IP", other.node.Name)
-	}
-
-	for _, ip := range other.IPs {
-		step := fmt.Sprintf("ping %v on %s from a pod on %s for %v", ip, other.node.Name, p.node.Name, c.limit)
-		c.await(step, func() error {
-			_, err := p.Ping(c.Context(), cnitest.Ping{To: ip, Timeout: 200 * time.Millisecond})
-			return err
-		})
-	}
-}
-
-// Delete detaches the pod with one DEL, and removes its namespace.
-func (p *Pod) Delete() {
-	n, c := p.node, p.node.cluster
-	c.Helper()
-	step := "delete a pod of " + n.Name
-	c.must(n.runner().Del(context.WithoutCancel(c.Context()), n.conflist(), p.attachment), step)
-	c.must(os.Remove(p.netNSLink()), step)
-	c.must(p.Remove(), step)
 }

@@ -5,6 +5,7 @@ import (
 	"os"
 	"path/filepath"
 
+	"github.com/cnikit/cnikit/cni/chain"
 	"github.com/cnikit/cnikit/internal/test/rig"
 	"github.com/cnikit/cnikit/overlay"
 )
@@ -25,6 +26,7 @@ func (c *cluster) addNodes(count int, program string) {
 			Addresses: []string{address4.Addr().String(), address6.Addr().String()},
 			PodCIDRs:  []string{ipv4.podCIDR(i).String(), ipv6.podCIDR(i).String()},
 		}}
+		n.networks = map[string]*chain.List{}
 		for _, dir := range []string{filepath.Dir(TopologyFile), "/run/netns"} {
 			c.must(os.MkdirAll(n.Path(dir), 0o755), "prepare a node")
 		}

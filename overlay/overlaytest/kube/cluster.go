@@ -3,7 +3,6 @@ package kube
 import (
 	"cmp"
 	"encoding/json"
-	"encoding/pem"
 	"errors"
 	"fmt"
 	"io"
@@ -15,15 +14,13 @@ import (
 	"path/filepath"
 	"slices"
 	"strings"
-	"sync"
 	"testing"
+	"time"
 
 	jsonpatch "gopkg.in/evanphx/json-patch.v4"
 	appsv1 "k8s.io/api/apps/v1"
 	corev1 "k8s.io/api/core/v1"
 	metav1 "k8s.io/apimachinery/pkg/apis/meta/v1"
-	"k8s.io/apimachinery/pkg/apis/meta/v1/unstructured"
-	"k8s.io/apimachinery/pkg/runtime"
 	"k8s.io/apimachinery/pkg/types"
 	"sigs.k8s.io/yaml"
 
@@ -41,6 +38,9 @@ type Cluster struct {
 	t      testing.TB
 	api    *fakeapi.Server
 	agents map[*overlaytest.Node]container
+
+	endpoints []*fakeapi.Endpoint // The API server has one on each node.
+	created   time.Time           // This is the creationTimestamp of the newest custom resource.
 }
 
 // New returns a cluster of count nodes that have not joined yet. It reads a manifest file, and the Dockerfile next to
@@ -68,8 +68,9 @@ func New(t testing.TB, count int, file string, programs map[string]string) *Clus
 	program, err := image.lookPath(image.entrypoint[0])
 	rig.Must(t, err)
 
-	c := &Cluster{t: t, api: newAPIServer(t, m), agents: map[*overlaytest.Node]container{}}
+	c := &Cluster{t: t, api: newAPIServer(t, m), agents: map[*overlaytest.Node]container{}, created: time.Now()}
 	c.Nodes = overlaytest.Nodes(t, count, program)
+	c.Apply(attachmentCRD)
 	c.put(m.objects)
 	for _, n := range c.Nodes {
 		agent := container{
@@ -85,59 +86,6 @@ func New(t testing.TB, count int, file string, programs map[string]string) *Clus
 		_ = os.Chown(n.Path("/opt/cni/bin"), 1001, 1001)
 	}
 	return c
-}
-
-// newAPIServer answers forbidden requests too, so that one run names all missing rules without waiting for a timeout.
-func newAPIServer(t testing.TB, m manifest) *fakeapi.Server {
-	api := fakeapi.New(t)
-	api.Behave(fakeapi.Behavior{NoStream: true}) // like older servers, for which the agent also needs "list"
-
-	var reported sync.Map
-	api.Intercept(func(r fakeapi.Request) *fakeapi.Reply {
-		if m.allows(r) {
-			return nil
-		}
-		rule := fmt.Sprintf("{apiGroups: [%q], resources: [%s], verbs: [%s]}",
-			r.Group, path.Join(r.Resource, r.Subresource), r.Verb)
-		if _, again := reported.LoadOrStore(rule, true); !again {
-			t.Errorf("RBAC forbids a request of the agent; bind the rule %s to the ServiceAccount %s/%s",
-				rule, namespaceOf(m.set), m.account())
-		}
-		return nil
-	})
-	return api
-}
-
-// connect serves the API on a node's loopback interface, and returns the port.
-func (c *Cluster) connect(n *overlaytest.Node) string {
-	c.t.Helper()
-	endpoint := c.api.ListenTLS(n.Namespace.Do)
-	ca := pem.EncodeToMemory(&pem.Block{Type: "CERTIFICATE", Bytes: endpoint.Certificate().Raw})
-	rig.Must(c.t, writeFiles(n.Path(accountDir), map[string]string{"ca.crt": string(ca), "token": "test"}))
-
-	_, port, err := net.SplitHostPort(endpoint.Address)
-	rig.Must(c.t, err)
-	return port
-}
-
-// Apply creates or replaces the objects in YAML documents. The agents see them a moment later.
-func (c *Cluster) Apply(documents string) {
-	c.t.Helper()
-	objects, err := decode(documents)
-	rig.Must(c.t, err)
-	c.put(objects)
-}
-
-func (c *Cluster) put(objects []fakeapi.Object) {
-	c.t.Helper()
-	for _, o := range objects {
-		content, err := runtime.DefaultUnstructuredConverter.ToUnstructured(o)
-		rig.Must(c.t, err)
-		c.api.Put(&unstructured.Unstructured{Object: content})
-		if kind, defines, _ := unstructured.NestedString(content, "spec", "names", "kind"); defines { // a CRD
-			c.api.Define(kind)
-		}
-	}
 }
 
 // Start acts as the kubelet of a node: it creates the Node object if that is missing, runs the init containers, and
