@@ -11,6 +11,7 @@ import (
 	"github.com/stretchr/testify/assert"
 	"github.com/stretchr/testify/require"
 	"github.com/vishvananda/netlink"
+	"golang.org/x/sys/unix"
 
 	"github.com/cnikit/cnikit/cni"
 	"github.com/cnikit/cnikit/cni/cnitest"
@@ -76,6 +77,7 @@ func TestAPodJoinsASegment(t *testing.T) {
 			port, bridge := n.hostEnd(t, a, "net1").Attrs(), tenants.Bridge("blue")
 			assert.Equal(t, n.link(t, bridge).Attrs().Index, port.MasterIndex)
 			assert.Equal(t, tenants.Group(), port.Group)
+			assert.NotZero(t, port.RawFlags&unix.IFF_NOARP)
 			assert.Equal(t, bridge, tenants.BridgeOf(port.AltNames))
 			assert.Equal(t, segmentMTU, a.link(t, "net1").Attrs().MTU)
 

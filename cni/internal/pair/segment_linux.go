@@ -27,6 +27,11 @@ func (a *Attachment) PrepareForSegment(bridge netif.Link) error {
 		return err
 	}
 
+	// If the bridge is deleted, the port is a plain link of the node, which would answer for the node's IPs.
+	if err := conn.SetARP(port, false); err != nil {
+		return err
+	}
+
 	// With IPv6, the node's end would send its own frames to the container.
 	_, err = a.Host.SetSetting("ipv6/conf/disable_ipv6", "1")
 	if errors.Is(err, errors.ErrUnsupported) { // The kernel has no IPv6, or the MTU is too small for it.
