@@ -213,6 +213,9 @@ func (t *table) excludePods(toNode, through ruleset.Chain) {
 		for _, to := range t.podLookups(i, f.Dest) {
 			through.Rule("pass packets to "+to.comment, f.Only(), to.matches(), nft.Return())
 		}
+		if len(t.config.podCIDRs) == 0 { // The pods belong to another network, so only nodes are known.
+			through.Rule("pass packets to others than nodes", f.Only(), nft.NotIn(nodeGroup.set(f), f.Dest), nft.Return())
+		}
 	}
 
 	for _, c := range []ruleset.Chain{toNode, through} {

@@ -75,6 +75,13 @@
 // The rules see a bridge in place of its ports, so they can't tell pods from nodes if both share a bridge; see the
 // [design].
 //
+// # Beside another network
+//
+// If this node has no Pod CIDRs, its pods belong to another network. The uplinks are then only hardware, bonds, VLANs
+// and the link with the node's address, besides those that the kernel learns. The rules drop forwarded tunnel packets
+// only if they are for a node, so that network can still use the port. With [Config].SkipMasquerade and
+// [Config].SkipAcceptForward, they affect nothing but the tunnel's port.
+//
 // # Containers and Services
 //
 // A node lends its address to the containers and VMs that it masquerades, so the rules also drop these tunnel packets:

@@ -30,7 +30,7 @@ func (f *Backend) Drops() (Drops, error) {
 		return err
 	})
 
-	d.Sources = slices.DeleteFunc(d.Sources, func(a netip.Addr) bool { return f.config.admitAll || f.cluster.isNode(a) })
+	d.Sources = slices.DeleteFunc(d.Sources, func(a netip.Addr) bool { return f.config.admitAll || f.cluster.IsNode(a) })
 	clients := f.clients()
 	d.Untranslated = slices.DeleteFunc(d.Untranslated, func(a netip.Addr) bool {
 		return !f.translates || nft.Covers(clients, a)

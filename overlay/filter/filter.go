@@ -119,7 +119,7 @@ type Backend struct {
 	tracking   Tracking
 	trackedBy  string // the reason for TrackAlways
 	accepts    bool   // not Config.SkipAcceptForward
-	cluster    cluster
+	cluster    hostfirewall.Cluster
 	host       hostWatch
 	forwarding *hostfirewall.Forwarding
 	inspector  *hostfirewall.Inspector
@@ -245,7 +245,8 @@ func (f *Backend) Targets() []reconcile.Target {
 
 // SetTopology implements [overlay.Backend].
 func (f *Backend) SetTopology(t overlay.Topology) error {
-	if t.Self == nil || isUsable(*t.Self) || f.self.Load() != nil {
+	isComplete := t.Self != nil && isUsable(*t.Self) && len(t.Self.PodCIDRs) > 0
+	if t.Self == nil || isComplete || f.self.Load() != nil {
 		f.setNodes(t)
 		return f.Backend.SetTopology(t)
 	}
@@ -284,7 +285,7 @@ func (f *Backend) setNodes(t overlay.Topology) {
 	}
 	maps.Copy(want, usual.members([]overlay.Peer{{PodCIDRs: self.PodCIDRs}}))
 
-	f.cluster.replace(*self, t.Peers)
+	f.cluster.Replace(*self, t.Peers)
 	f.members.Replace(want)
 	f.forwarding.Update()
 	f.blocks.Store(&usual)
@@ -294,15 +295,18 @@ func (f *Backend) setNodes(t overlay.Topology) {
 
 // isSpoiled reports whether a local node that was usable no longer is. last is nil before the first topology.
 func isSpoiled(self overlay.Peer, last *overlay.Peer) bool {
-	return last != nil && isUsable(*last) && !isUsable(self)
+	if last == nil || !isUsable(*last) {
+		return false
+	}
+	hasLostPodCIDRs := len(last.PodCIDRs) > 0 && len(self.PodCIDRs) == 0
+	return hasLostPodCIDRs || !isUsable(self)
 }
 
-// isUsable reports whether a local node has an IP and Pod CIDRs that rules can match. Only one from a topology that was
-// built by hand may lack them.
+// isUsable reports whether rules can match a local node's IP and all its Pod CIDRs. Only one from a topology that was
+// built by hand may have others.
 func isUsable(self overlay.Peer) bool {
 	malformed := func(cidr netip.Prefix) bool { return hostnet.CheckPrefix(cidr.Masked()) != nil }
-	hasPodCIDRs := len(self.PodCIDRs) > 0 && !slices.ContainsFunc(self.PodCIDRs, malformed)
-	return hasPodCIDRs && hostnet.CheckAddress(self.Underlay) == nil
+	return !slices.ContainsFunc(self.PodCIDRs, malformed) && hostnet.CheckAddress(self.Underlay) == nil
 }
 
 // blocks has the usual prefix length of Pod CIDRs for IPv4 and IPv6, which is the length on this node. A Pod CIDR of
@@ -316,7 +320,7 @@ func (b *blocks) of(cidr netip.Prefix) *int { return &b[cidr.Addr().BitLen()/128
 func (b blocks) members(peers []overlay.Peer) map[member]struct{} {
 	all := make(map[member]struct{}, 3*len(peers))
 	for _, p := range peers {
-		for _, a := range addressesOf(p) {
+		for _, a := range hostfirewall.AddressesOf(p) {
 			if a.IsValid() { // the wrapped backend reports invalid values
 				all[singleMember(nodeGroup, a)] = struct{}{}
 			}
@@ -370,10 +374,10 @@ func (f *Backend) ChangePeers(c overlay.Change) error {
 		return fmt.Errorf("change peers: backend %s needs a whole topology; call SetTopology", f.Name())
 	}
 
-	f.cluster.change(c)
+	f.cluster.Change(c)
 	// Nodes behind NAT may share an address, so keep those that another peer still uses.
 	removed := slices.DeleteFunc(slices.Collect(maps.Keys(usual.members(c.Removed))), func(m member) bool {
-		return m.group == nodeGroup && f.cluster.isNode(m.First)
+		return m.group == nodeGroup && f.cluster.IsNode(m.First)
 	})
 	f.members.Amend(usual.members(c.Added), removed)
 

@@ -6,6 +6,7 @@ import (
 	"errors"
 
 	"github.com/cnikit/cnikit/internal/kernel/nft"
+	"github.com/cnikit/cnikit/overlay/internal/hostfirewall"
 	"github.com/cnikit/cnikit/overlay/internal/hostnet"
 )
 
@@ -42,6 +43,6 @@ func (t *table) Rewrite() error { return errors.ErrUnsupported }
 
 func (t *table) Try() error { return errors.ErrUnsupported }
 
-func outward(*hostnet.Routes, *nodes, linkTest) ([]route, int, error) {
+func outward(*hostnet.Routes, *hostfirewall.Nodes, linkTest) ([]route, int, error) {
 	return nil, 0, errors.ErrUnsupported
 }

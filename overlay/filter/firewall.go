@@ -11,7 +11,7 @@ import (
 func (f *Backend) network(c Config) hostfirewall.Network {
 	return hostfirewall.Network{
 		NetNS: c.NetNS, Owner: f.config.shortName(),
-		Nodes: f.cluster.forFirewall, Peers: f.cluster.allPeers,
+		Nodes: f.cluster.Nodes, Peers: f.cluster.Peers,
 		InsideLinks: f.insideLinks, IsPodAlias: f.isPodAlias,
 		AcceptsForward: f.accepts, Masquerades: !c.SkipMasquerade, KeepSource: slices.Clone(c.KeepSource),
 		Tunnel: hostfirewall.Tunnel{

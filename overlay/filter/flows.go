@@ -12,6 +12,7 @@ import (
 	"github.com/cnikit/cnikit/internal/kernel/conntrack"
 	"github.com/cnikit/cnikit/internal/kernel/nft"
 	"github.com/cnikit/cnikit/internal/wait"
+	"github.com/cnikit/cnikit/overlay/internal/hostfirewall"
 	"github.com/cnikit/cnikit/overlay/internal/hostnet"
 )
 
@@ -150,11 +151,11 @@ func (f *Backend) lostAddresses(addrs []netip.Addr) (lost []netip.Addr) {
 // deleteOutdated removes the outdated entries, and returns the number of all entries.
 func (f *Backend) deleteOutdated(joined map[netip.Addr]bool, lost []netip.Addr) (count int, err error) {
 	err = hostnet.WithRoutes(f.netNS, func(r *hostnet.Routes) error {
-		c := flowCheck{nodes: f.cluster.nodes(), exempt: f.exempt, joined: joined, lost: lost, isLocal: r.IsLocal}
+		c := flowCheck{Nodes: f.cluster.Nodes(), exempt: f.exempt, joined: joined, lost: lost, isLocal: r.IsLocal}
 		c.masquerades = !f.config.keepSources
 		c.encrypted = f.translates && f.config.encrypted
 		c.clients = f.clients()
-		if c.nodes == nil {
+		if c.Nodes == nil {
 			return nil
 		}
 
@@ -168,7 +169,7 @@ func (f *Backend) deleteOutdated(joined map[netip.Addr]bool, lost []netip.Addr) 
 
 // A flowCheck compares flows with the rules for masquerading.
 type flowCheck struct {
-	*nodes
+	*hostfirewall.Nodes
 	exempt  []member
 	joined  map[netip.Addr]bool
 	lost    []netip.Addr // former sources of routes that the host no longer has
@@ -186,7 +187,7 @@ func (c flowCheck) outdated(flow conntrack.Flow) bool {
 	from, seenAs := flow.Orig.Src.Addr(), flow.Reply.Dst.Addr() // before and after SNAT
 	to := flow.Reply.Src.Addr()                                 // after DNAT
 	switch {
-	case !c.isPod(from):
+	case !c.IsPod(from):
 		return c.mistranslated(flow)
 	case !c.masquerades:
 		return false
@@ -196,7 +197,7 @@ func (c flowCheck) outdated(flow conntrack.Flow) bool {
 		return false
 	}
 
-	if cidr, toPod := c.podCIDR(to); toPod { // other programs masquerade flows to Services and host ports
+	if cidr, toPod := c.PodCIDR(to); toPod { // other programs masquerade flows to Services and host ports
 		return seenAs != from && c.joined[cidr.Addr()] && flow.Orig.Dst == flow.Reply.Src
 	}
 
@@ -209,7 +210,7 @@ func (c flowCheck) outdated(flow conntrack.Flow) bool {
 // new policy.
 func (c flowCheck) mistranslated(flow conntrack.Flow) bool {
 	from, seenAs := flow.Orig.Src.Addr(), flow.Reply.Dst.Addr()
-	cidr, toPod := c.podCIDR(flow.Reply.Src.Addr())
+	cidr, toPod := c.PodCIDR(flow.Reply.Src.Addr())
 	switch {
 	case !toPod || slices.Contains(c.Self.PodCIDRs, cidr):
 		return false
@@ -218,5 +219,5 @@ func (c flowCheck) mistranslated(flow conntrack.Flow) bool {
 	}
 
 	direct := flow.Orig.Dst == flow.Reply.Src // kube-proxy translates the clients of Services
-	return direct && c.clients != nil && c.isPod(seenAs) && !nft.Covers(c.clients, from) && !c.isLocal(from)
+	return direct && c.clients != nil && c.IsPod(seenAs) && !nft.Covers(c.clients, from) && !c.isLocal(from)
 }

@@ -84,7 +84,7 @@ func (f *Backend) checkHost() bool {
 	h.mu.Lock()
 	defer h.mu.Unlock()
 
-	n, now := f.cluster.nodes(), time.Now()
+	n, now := f.cluster.Nodes(), time.Now()
 	if n == nil || now.Before(h.due) {
 		return false
 	}
@@ -97,7 +97,7 @@ func (f *Backend) checkHost() bool {
 	}
 	_ = hostnet.WithRoutes(f.netNS, func(r *hostnet.Routes) error { // the targets report a namespace that cannot be read
 		if f.tracking == TrackWhenNeeded && !now.Before(h.firewallDue) {
-			if needs, err := f.inspector.TunnelNeeds(&h.cache, &n.Nodes, r); err == nil {
+			if needs, err := f.inspector.TunnelNeeds(&h.cache, n, r); err == nil {
 				found.TunnelNeeds = needs
 			}
 			h.firewallDue = now.Add(h.cache.Rest)
@@ -122,7 +122,7 @@ func (f *Backend) checkHost() bool {
 
 // unanswerableAddress returns the node's IPv4 address if remote pods cannot answer it: their replies bypass the tunnel,
 // and a strict rp_filter on the uplink drops them.
-func (f *Backend) unanswerableAddress(n *nodes, r *hostnet.Routes) netip.Addr {
+func (f *Backend) unanswerableAddress(n *hostfirewall.Nodes, r *hostnet.Routes) netip.Addr {
 	if f.translates || f.tunnel.device == "" {
 		return netip.Addr{}
 	}
@@ -134,7 +134,8 @@ func (f *Backend) unanswerableAddress(n *nodes, r *hostnet.Routes) netip.Addr {
 
 // refreshSources returns the source routes. It reads all routes again after a pause that grows with their number, or at
 // once if the route to the internet has changed.
-func (h *hostWatch) refreshSources(n *nodes, r *hostnet.Routes, inside linkTest, before []sourceRoute) []sourceRoute {
+func (h *hostWatch) refreshSources(n *hostfirewall.Nodes, r *hostnet.Routes, inside linkTest, before []sourceRoute,
+) []sourceRoute {
 	exits := [2]hostnet.Exit{r.To(firewall.InternetAddress(true)), r.To(firewall.InternetAddress(false))} // IPv4, IPv6
 	if exits == h.exits && time.Now().Before(h.routesDue) {
 		return before

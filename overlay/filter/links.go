@@ -51,6 +51,8 @@ func (f *Backend) selectUplinks(all []hostnet.Link, self *overlay.Peer) (names [
 			return false
 		case l.Kind == "device", slices.Contains(l.Addrs, self.Underlay):
 			return true
+		case len(self.PodCIDRs) == 0: // Any other virtual link may lead to the pods of the primary network.
+			return slices.Contains([]string{"bond", "team", "vlan"}, l.Kind)
 		case hasPods[l.Index], slices.ContainsFunc(l.Addrs, isOwnPod):
 			return false
 		case len(l.Addrs) > 0:

@@ -28,6 +28,9 @@ func (t *table) layOutNAT() {
 	}
 
 	t.OmitEmpty(before, after, last)
+	if len(t.config.podCIDRs) == 0 {
+		t.OmitEmpty(post)
+	}
 }
 
 // masquerade adds the rules that translate the source of packets from pods to addresses outside the cluster.

@@ -7,12 +7,13 @@ import (
 	"golang.org/x/sys/unix"
 
 	"github.com/cnikit/cnikit/internal/kernel/nl"
+	"github.com/cnikit/cnikit/overlay/internal/hostfirewall"
 	"github.com/cnikit/cnikit/overlay/internal/hostnet"
 )
 
 // outward returns the routes that lead out of the cluster, and the number of all routes. It skips links on which no
 // route has a preferred source, and returns no routes if there are more than maxRoutes.
-func outward(r *hostnet.Routes, n *nodes, inside linkTest) (all []route, count int, err error) {
+func outward(r *hostnet.Routes, n *hostfirewall.Nodes, inside linkTest) (all []route, count int, err error) {
 	type hop struct {
 		route
 		index int
@@ -22,7 +23,7 @@ func outward(r *hostnet.Routes, n *nodes, inside linkTest) (all []route, count i
 	var hops []hop
 	withSource := map[int]bool{}
 	err = r.EachMain(func(k *nl.Route) {
-		cidr, toPods := n.podCIDR(k.Dst.Addr())
+		cidr, toPods := n.PodCIDR(k.Dst.Addr())
 		count++
 		inPodCIDR := toPods && cidr.Bits() <= k.Dst.Bits()
 		if k.Type != unix.RTN_UNICAST || inPodCIDR || k.Dst.Addr().IsLinkLocalUnicast() || len(hops) > maxRoutes {

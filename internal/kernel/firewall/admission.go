@@ -8,7 +8,8 @@ import (
 	"github.com/cnikit/cnikit/internal/kernel/nft"
 )
 
-// An Admission describes the packets that [Firewall.Admit] accepts. Without PodCIDRs there are none.
+// An Admission describes the packets that [Firewall.Admit] accepts. Without PodCIDRs or Bridges there are
+// none.
 type Admission struct {
 	PodCIDRs []netip.Prefix // These are the Pod CIDRs of this node.
 	Tunnel   string         // It names the tunnel's device, and may be empty.
@@ -18,11 +19,16 @@ type Admission struct {
 	Addresses []netip.Addr // External hosts may reach host ports at these addresses of the host.
 
 	Senders *Senders
+
+	// Bridges is a pattern like those in PodLinks. If it is set, the only rules are those that accept what enters and
+	// leaves by these links, in both families.
+	Bridges string
 }
 
 func (a Admission) equal(o Admission) bool {
-	return a.Tunnel == o.Tunnel && a.Senders == o.Senders && slices.Equal(a.PodCIDRs, o.PodCIDRs) &&
-		slices.Equal(a.PodLinks, o.PodLinks) && slices.Equal(a.Uplinks, o.Uplinks) && slices.Equal(a.Addresses, o.Addresses)
+	return a.Tunnel == o.Tunnel && a.Senders == o.Senders && a.Bridges == o.Bridges &&
+		slices.Equal(a.PodCIDRs, o.PodCIDRs) && slices.Equal(a.PodLinks, o.PodLinks) &&
+		slices.Equal(a.Uplinks, o.Uplinks) && slices.Equal(a.Addresses, o.Addresses)
 }
 
 // Senders returns the addresses of other nodes and their pods, as after [nft.Merge]: those that may use all DNAT, such

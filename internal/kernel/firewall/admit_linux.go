@@ -176,6 +176,11 @@ func (s *reader) opening(bases []baseChain, b baseChain, families [2]familyRules
 
 // families returns the makers of rules for IPv4 and IPv6. One has no PodCIDRs if no chain needs its rules.
 func (cache *AdmitCache) families(s *reader, bases []baseChain, a Admission) (all [2]familyRules, err error) {
+	if a.Bridges != "" { // The input chains don't matter, because no other host can reach these bridges.
+		rules := familyRules{Admission: a, inputPolicy: inputPolicy{open: true}}
+		return [2]familyRules{rules, rules}, nil
+	}
+
 	hostPorts := sync.OnceValues(nat.HostPorts)
 	for i := range all {
 		own := a.ofFamily(i)
@@ -226,5 +231,6 @@ func (b baseChain) dropsForwarded(family int) bool {
 
 // amends reports whether a chain needs the rules, which are for the family with an index.
 func (f familyRules) amends(b baseChain, family int) bool {
-	return len(f.PodCIDRs) > 0 && b.dropsForwarded(family)
+	hasRules := len(f.PodCIDRs) > 0 || f.Bridges != ""
+	return hasRules && b.dropsForwarded(family)
 }

@@ -18,6 +18,9 @@ type familyRules struct {
 // forward returns the rules for a forward chain. Most packets match the first few, and only the first packets of
 // connections get further, so there may be thousands.
 func (f familyRules) forward() []forwardRule {
+	if f.Bridges != "" {
+		return []forwardRule{{in: f.Bridges, out: f.Bridges}}
+	}
 	if f.open {
 		return append(f.fromPods(), f.toPods(forwardRule{})...)
 	}

@@ -15,8 +15,13 @@ import (
 )
 
 // refreshAdmission updates the parts of the admission that have changed. The caller holds f.mu.
-func (f *Forwarding) refreshAdmission(ctx context.Context, podCIDRs []netip.Prefix) error {
-	n := f.network.Nodes()
+func (f *Forwarding) refreshAdmission(ctx context.Context, want forwardState) error {
+	if want.bridges != "" {
+		f.admission = firewall.Admission{Bridges: want.bridges + "+"}
+		return nil
+	}
+
+	n, podCIDRs := f.network.Nodes(), want.podCIDRs
 	if len(podCIDRs) == 0 || n == nil {
 		f.admission, f.nodes = firewall.Admission{}, nil
 		return nil

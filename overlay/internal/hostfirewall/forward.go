@@ -42,7 +42,11 @@ type Forwarding struct {
 
 func newForwarding(n Network, reader *firewall.Firewall) *Forwarding {
 	f := &Forwarding{network: n, firewall: reader}
-	f.table = reconcile.NewTable("filter forward", forward{f}, reconcile.TableOptions[string, forwardState]{
+	name := "filter forward"
+	if n.Bridges != "" {
+		name = "segment forward"
+	}
+	f.table = reconcile.NewTable(name, forward{f}, reconcile.TableOptions[string, forwardState]{
 		Equal: forwardState.equal, Expected: isUntouched, Format: formatForward,
 	})
 	return f
@@ -55,7 +59,7 @@ func (f *Forwarding) Target() reconcile.Target { return f.table }
 func (f *Forwarding) Update() { f.table.Replace(map[string]forwardState{forwardKey: f.desired()}) }
 
 // Remove removes the rules.
-func (f *Forwarding) Remove(ctx context.Context) error { return f.write(ctx, nil) }
+func (f *Forwarding) Remove(ctx context.Context) error { return f.write(ctx, forwardState{}) }
 
 // forward is the store of the rules, which are one key.
 type forward struct{ *Forwarding }
@@ -65,6 +69,7 @@ const forwardKey = "forward chains with the policy drop"
 // A forwardState is the desired or observed state of these rules.
 type forwardState struct {
 	podCIDRs []netip.Prefix
+	bridges  string // See [Network].Bridges.
 	differs  bool
 
 	untouched bool // Nobody has changed our rules, so a difference is no drift.
@@ -74,13 +79,15 @@ type forwardState struct {
 func isUntouched(_, observed forwardState) bool { return observed.untouched }
 
 func (a forwardState) equal(o forwardState) bool {
-	return a.differs == o.differs && slices.Equal(a.podCIDRs, o.podCIDRs)
+	return a.differs == o.differs && a.bridges == o.bridges && slices.Equal(a.podCIDRs, o.podCIDRs)
 }
 
 func formatForward(key string, a forwardState) string {
 	switch {
 	case a.differs:
 		return key + " have other rules"
+	case a.bridges != "":
+		return key + " accept what stays on the bridges " + a.bridges + "*"
 	case len(a.podCIDRs) == 0:
 		return key + " do not have rules of this network"
 	}
@@ -90,7 +97,7 @@ func formatForward(key string, a forwardState) string {
 // desired returns the desired state.
 func (f *Forwarding) desired() forwardState {
 	if n := f.network.Nodes(); n != nil && f.network.AcceptsForward {
-		return forwardState{podCIDRs: n.Self.PodCIDRs}
+		return forwardState{podCIDRs: n.Self.PodCIDRs, bridges: f.network.Bridges}
 	}
 	return forwardState{}
 }
@@ -112,7 +119,7 @@ func (f forward) Observe(ctx context.Context) (map[string]forwardState, error) {
 
 // admits reports whether the kernel's rules match want. The caller holds f.mu.
 func (f *Forwarding) admits(ctx context.Context, want forwardState) (right bool, err error) {
-	if err := f.refreshAdmission(ctx, want.podCIDRs); err != nil {
+	if err := f.refreshAdmission(ctx, want); err != nil {
 		return false, err
 	}
 
@@ -162,6 +169,9 @@ func (f *Forwarding) Watch(ctx context.Context, trigger func(...reconcile.Target
 		})
 	}
 
+	if f.network.Bridges != "" { // The rules name no single link.
+		return poll(ctx)
+	}
 	return wait.Together(ctx, poll, followLinks)
 }
 
@@ -230,24 +240,24 @@ func (f *Forwarding) Openings() []firewall.Opening {
 
 // Apply implements [reconcile.Store].
 func (f forward) Apply(ctx context.Context, _ string, want forwardState, _ *forwardState) error {
-	return f.write(ctx, want.podCIDRs)
+	return f.write(ctx, want)
 }
 
 // Delete implements [reconcile.Store].
 func (f forward) Delete(ctx context.Context, _ string, _ forwardState) error {
-	return f.write(ctx, nil)
+	return f.write(ctx, forwardState{})
 }
 
-// write makes the forward chains accept the network's packets. Without Pod CIDRs, it removes its rules.
-func (f *Forwarding) write(ctx context.Context, podCIDRs []netip.Prefix) error {
+// write makes the forward chains accept the network's packets. With the zero state, it removes its rules.
+func (f *Forwarding) write(ctx context.Context, want forwardState) error {
 	f.mu.Lock()
 	defer f.mu.Unlock()
 
-	err := f.refreshAdmission(ctx, podCIDRs)
+	err := f.refreshAdmission(ctx, want)
 	if err == nil {
 		err = netns.Within(f.network.NetNS, func() error { return f.firewall.Admit(&f.cache, f.network.Owner, f.admission) })
 	}
-	if len(podCIDRs) == 0 && errors.Is(err, errors.ErrUnsupported) {
+	if want.equal(forwardState{}) && errors.Is(err, errors.ErrUnsupported) {
 		err = nil
 	}
 

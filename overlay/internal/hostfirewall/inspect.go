@@ -77,6 +77,9 @@ func (s *Inspector) Obstacles(podLink, tunnelLink string) ([]Obstacle, error) {
 		for _, cidr := range n.Self.PodCIDRs {
 			all.addFamily(cidr)
 		}
+		if s.network.Bridges != "" {
+			all.addSegment(s.network.Bridges)
+		}
 
 		found, err := s.findObstacles(&s.cache, &all)
 		if err != nil {
@@ -193,6 +196,10 @@ func (s *Inspector) podObstacles(all *paths, results []firewall.Result, pending 
 
 	for _, c := range causes {
 		fix, option := "accept packets that the host forwards from and to the Pod CIDRs of the cluster", ""
+		if s.network.Bridges != "" {
+			fix = "accept forwarded packets whose input and output interfaces both begin with " + s.network.Bridges +
+				", although they are untracked"
+		}
 		switch {
 		case !c.forwarded:
 			fix = "accept packets between this host and the Pod CIDRs of the cluster"

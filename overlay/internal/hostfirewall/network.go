@@ -23,6 +23,10 @@ type Network struct {
 	// IsPodAlias reports whether a plugin has created the link with this alias for a pod of the network.
 	IsPodAlias func(alias string) bool
 
+	// Bridges is the prefix of the names of the bridges of layer 2 segments. A network that sets it has no routed pods,
+	// and needs neither Peers nor the two functions above.
+	Bridges string
+
 	AcceptsForward bool
 	Masquerades    bool
 	KeepSource     []netip.Prefix // These destinations see pod IPs despite masquerading.
@@ -59,6 +63,8 @@ type Nodes struct {
 	// The checks of the host's routes and firewall use a few peers of each path in place of all, so that they stay cheap
 	// in a large cluster.
 	TunnelSamples, DirectSamples []overlay.Peer
+
+	podCIDRs []netip.Prefix // These are the Pod CIDRs of all nodes, sorted.
 }
 
 // MaxSamples is the number of peers or addresses that stand for all.

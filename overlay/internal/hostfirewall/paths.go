@@ -68,6 +68,18 @@ func (p *paths) addFamily(own netip.Prefix) {
 	p.addUnnamedPort(toPortsOfOwnPods, probe)
 }
 
+// addSegment adds the packets within a layer 2 segment that br_netfilter shows to the host's rules. Tenants choose
+// their own addresses, so these are ordinary private ones.
+func (p *paths) addSegment(bridges string) {
+	bridge := bridges + "0000000000"
+	for _, pod := range []netip.Addr{netip.MustParseAddr("172.31.254.2"), netip.MustParseAddr("fd5e:6000::2")} {
+		if p.routes.FiltersBridge(bridge, pod.Is4()) {
+			p.addUnnamedPort("within layer 2 segments",
+				firewall.Packet{In: bridge, Out: bridge, Src: pod, Dst: pod.Next(), Bridged: true, Untracked: true})
+		}
+	}
+}
+
 // The node's own connections to pods. Each path is also tried with a port that firewalls do not name.
 const (
 	toOwnPods           = "from this node to its pods"

@@ -1,4 +1,4 @@
-package filter
+package hostfirewall
 
 import (
 	"fmt"
@@ -23,8 +23,8 @@ func numberedPeer(name, address int) overlay.Peer {
 
 func TestChangesLeadToTheSameNodesAsATopology(t *testing.T) {
 	random, self := rand.New(rand.NewPCG(1, 2)), numberedPeer(0, 0)
-	var amended, whole cluster
-	amended.replace(self, nil)
+	var amended, whole Cluster
+	amended.Replace(self, nil)
 	for step := range 500 {
 		p := numberedPeer(random.IntN(30), random.IntN(20)) // some share an address
 		if step%3 == 0 {
@@ -37,9 +37,9 @@ func TestChangesLeadToTheSameNodesAsATopology(t *testing.T) {
 		if step%4 != 3 {
 			change.Added = []overlay.Peer{p}
 		}
-		amended.change(change)
-		whole.replace(self, slices.Collect(maps.Values(amended.peers)))
-		require.Equal(t, fmt.Sprint(whole.nodes()), fmt.Sprint(amended.nodes()))
+		amended.Change(change)
+		whole.Replace(self, slices.Collect(maps.Values(amended.peers)))
+		require.Equal(t, fmt.Sprint(whole.Nodes()), fmt.Sprint(amended.Nodes()))
 	}
 }
 
@@ -48,10 +48,10 @@ func BenchmarkOneChangedPeerOf5000(b *testing.B) {
 	for i := range 5000 {
 		peers = append(peers, numberedPeer(i+1, i+1))
 	}
-	var c cluster
-	c.replace(numberedPeer(0, 0), peers)
+	var c Cluster
+	c.Replace(numberedPeer(0, 0), peers)
 	for b.Loop() {
-		c.change(overlay.Change{Removed: peers[:1], Added: peers[:1]})
-		c.nodes()
+		c.Change(overlay.Change{Removed: peers[:1], Added: peers[:1]})
+		c.Nodes()
 	}
 }

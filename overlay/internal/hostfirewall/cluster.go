@@ -1,4 +1,4 @@
-package filter
+package hostfirewall
 
 import (
 	"cmp"
@@ -9,23 +9,16 @@ import (
 	"sync"
 
 	"github.com/cnikit/cnikit/overlay"
-	"github.com/cnikit/cnikit/overlay/internal/hostfirewall"
 )
 
-// cluster tracks the nodes for the work that happens outside reconcile rounds.
-type cluster struct {
+// A Cluster tracks the nodes for the work that happens outside reconcile rounds. It is safe for concurrent use.
+type Cluster struct {
 	mu       sync.Mutex
 	self     *overlay.Peer
 	peers    map[string]overlay.Peer // by name
 	users    map[netip.Addr]int      // number of peers with an address: nodes behind NAT may share one
 	sorted   *sortedPeers            // nil after a large change
-	snapshot *nodes                  // cached result of [cluster.nodes]; nil after a change
-}
-
-// nodes is an immutable snapshot of the cluster.
-type nodes struct {
-	hostfirewall.Nodes
-	podCIDRs []netip.Prefix // of all nodes, sorted
+	snapshot *Nodes                  // cached result of [Cluster.Nodes]; nil after a change
 }
 
 // A path is the way in which pod traffic reaches a peer. These constants index the arrays that are split by path.
@@ -37,7 +30,8 @@ const (
 // maxAmended is the number of peers in a change above which sorting again is cheaper.
 const maxAmended = 64
 
-func (c *cluster) replace(self overlay.Peer, peers []overlay.Peer) {
+// Replace sets all nodes.
+func (c *Cluster) Replace(self overlay.Peer, peers []overlay.Peer) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 
@@ -51,13 +45,13 @@ func (c *cluster) replace(self overlay.Peer, peers []overlay.Peer) {
 	}
 }
 
-// addressesOf returns the source addresses of a peer's packets; either may be invalid. A peer in our site sends from
+// AddressesOf returns the source addresses of a peer's packets; either may be invalid. A peer in our site sends from
 // its public address if its host has that, or if it has not learned of the site yet.
-func addressesOf(p overlay.Peer) [2]netip.Addr { return [2]netip.Addr{p.Underlay, p.Public} }
+func AddressesOf(p overlay.Peer) [2]netip.Addr { return [2]netip.Addr{p.Underlay, p.Public} }
 
 // countUsers adjusts the reference counts of a peer's addresses.
-func (c *cluster) countUsers(p overlay.Peer, by int) {
-	for _, a := range addressesOf(p) {
+func (c *Cluster) countUsers(p overlay.Peer, by int) {
+	for _, a := range AddressesOf(p) {
 		c.users[a] += by
 		if c.users[a] <= 0 || !a.IsValid() {
 			delete(c.users, a)
@@ -65,15 +59,15 @@ func (c *cluster) countUsers(p overlay.Peer, by int) {
 	}
 }
 
-// isNode reports whether any peer has the address.
-func (c *cluster) isNode(a netip.Addr) bool {
+// IsNode reports whether any peer has the address.
+func (c *Cluster) IsNode(a netip.Addr) bool {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	return c.users[a] > 0
 }
 
-// change applies an incremental topology change, and invalidates the snapshot.
-func (c *cluster) change(change overlay.Change) {
+// Change applies an incremental topology change, and invalidates the snapshot.
+func (c *Cluster) Change(change overlay.Change) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 
@@ -99,14 +93,14 @@ func (c *cluster) change(change overlay.Change) {
 }
 
 // unlist removes a peer from the sorted lists.
-func (c *cluster) unlist(name string) {
+func (c *Cluster) unlist(name string) {
 	if p, known := c.peers[name]; known && c.sorted != nil {
 		c.sorted.edit(p, removeSorted)
 	}
 }
 
-// nodes returns a snapshot of the cluster, or nil before the first topology. Callers share it until the next change.
-func (c *cluster) nodes() *nodes {
+// Nodes returns a snapshot of the cluster, or nil before the first topology. Callers share it until the next change.
+func (c *Cluster) Nodes() *Nodes {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 
@@ -118,38 +112,32 @@ func (c *cluster) nodes() *nodes {
 		c.sorted = sortPeers(*c.self, c.peers)
 	}
 
-	c.snapshot = &nodes{podCIDRs: slices.Clone(c.sorted.podCIDRs), Nodes: hostfirewall.Nodes{
+	c.snapshot = &Nodes{
 		Self: *c.self, Tunneled: slices.Clone(c.sorted.tunneled), InSite: slices.Clone(c.sorted.inSite),
 		TunnelSamples: c.samples(tunnelPath), DirectSamples: c.samples(directPath),
-	}}
+		podCIDRs: slices.Clone(c.sorted.podCIDRs),
+	}
 	return c.snapshot
 }
 
 // samples returns a few peers of a path, spread evenly over their sorted names.
-func (c *cluster) samples(path int) (some []overlay.Peer) {
+func (c *Cluster) samples(path int) (some []overlay.Peer) {
 	all := c.sorted.names[path]
-	count := min(len(all), hostfirewall.MaxSamples)
+	count := min(len(all), MaxSamples)
 	for i := range count {
 		some = append(some, c.peers[all[i*len(all)/count]])
 	}
 	return some
 }
 
-// forFirewall returns the firewall's part of [cluster.nodes].
-func (c *cluster) forFirewall() *hostfirewall.Nodes {
-	if n := c.nodes(); n != nil {
-		return &n.Nodes
-	}
-	return nil
-}
-
-func (c *cluster) allPeers() []overlay.Peer {
+// Peers returns all peers, in no order.
+func (c *Cluster) Peers() []overlay.Peer {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	return slices.Collect(maps.Values(c.peers))
 }
 
-// sortedPeers has the lists from which [nodes] are made. Sorting 5,000 peers would cost more than all other work for
+// sortedPeers has the lists from which [Nodes] are made. Sorting 5,000 peers would cost more than all other work for
 // one changed peer.
 type sortedPeers struct {
 	underlayBits int         // length of this node's address, which identifies its family
@@ -220,8 +208,8 @@ func editList[T any](list []T, value T, op listOp, compare func(T, T) int) []T {
 	return list
 }
 
-// podCIDR returns the Pod CIDR that contains an address.
-func (n *nodes) podCIDR(addr netip.Addr) (netip.Prefix, bool) {
+// PodCIDR returns the Pod CIDR that contains an address.
+func (n *Nodes) PodCIDR(addr netip.Addr) (netip.Prefix, bool) {
 	at, found := slices.BinarySearchFunc(n.podCIDRs, addr, func(p netip.Prefix, a netip.Addr) int {
 		return p.Addr().Compare(a)
 	})
@@ -235,7 +223,8 @@ func (n *nodes) podCIDR(addr netip.Addr) (netip.Prefix, bool) {
 	return n.podCIDRs[at], true
 }
 
-func (n *nodes) isPod(addr netip.Addr) bool {
-	_, ok := n.podCIDR(addr)
+// IsPod reports whether a Pod CIDR contains an address.
+func (n *Nodes) IsPod(addr netip.Addr) bool {
+	_, ok := n.PodCIDR(addr)
 	return ok
 }
