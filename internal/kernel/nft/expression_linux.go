@@ -52,6 +52,11 @@ func Has(f Field, bits uint32) Expr { return testBits(f, bits, unix.NFT_CMP_NEQ)
 // Lacks is the opposite of [Has].
 func Lacks(f Field, bits uint32) Expr { return testBits(f, bits, unix.NFT_CMP_EQ) }
 
+// Differs matches a field that has another value in some of the bits.
+func Differs(f Field, bits, value []byte) Expr {
+	return slices.Concat(load(f), mask(register, bits), compare(unix.NFT_CMP_NEQ, value))
+}
+
 // LacksSYN matches a TCP packet without that flag.
 func LacksSYN() Expr {
 	const syn = 1 << 1
@@ -109,6 +114,12 @@ func ClearMark(bits uint32) Expr {
 	store := expr("meta",
 		nlmsg.Number(unix.NFTA_META_KEY, unix.NFT_META_MARK), nlmsg.Number(unix.NFTA_META_SREG, register))
 	return slices.Concat(load(Mark), mask(register, binary.NativeEndian.AppendUint32(nil, ^bits)), store)
+}
+
+// Assign changes the [PacketType] or the [Priority] of the packet.
+func Assign(f Field, value ...byte) Expr {
+	store := expr("meta", nlmsg.Number(unix.NFTA_META_KEY, f.origin().key), nlmsg.Number(unix.NFTA_META_SREG, register))
+	return append(immediate(register, nlmsg.Bytes(unix.NFTA_DATA_VALUE, value)), store...)
 }
 
 // Counter counts packets for [Rule.Packets].
@@ -233,6 +244,8 @@ func (f Field) origin() origin {
 		InLinkType:      {name: "meta", key: unix.NFT_META_IIFTYPE},
 		InLinkKind:      {name: "meta", key: metaInLinkKind},
 		InGroup:         {name: "meta", key: unix.NFT_META_IIFGROUP},
+		OutGroup:        {name: "meta", key: unix.NFT_META_OIFGROUP},
+		Priority:        {name: "meta", key: unix.NFT_META_PRIORITY},
 		EtherType:       {name: "meta", key: unix.NFT_META_PROTOCOL},
 		Mark:            {name: "meta", key: unix.NFT_META_MARK},
 		DestType:        {name: "fib", key: unix.NFT_FIB_RESULT_ADDRTYPE, offset: unix.NFTA_FIB_F_DADDR},
@@ -258,6 +271,8 @@ func (f Field) origin() origin {
 		Source6:         {"payload", network, 8, 16},
 		Dest6:           {"payload", network, 24, 16},
 		HopLimit:        {"payload", network, 7, 1},
+		Fragment4:       {"payload", network, 6, 2},
+		NextHeader:      {"payload", network, 6, 1},
 		SourcePort:      {"payload", transport, 0, 2},
 		Port:            {"payload", transport, 2, 2},
 		TCPFlags:        {"payload", transport, 13, 1},

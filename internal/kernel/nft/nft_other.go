@@ -65,6 +65,8 @@ func Between(_ Field, _, _ []byte) Expr { return nil }
 
 func Has(Field, uint32) Expr { return nil }
 
+func Differs(_ Field, _, _ []byte) Expr { return nil }
+
 func LacksSYN() Expr { return nil }
 
 func In(string, ...Field) Expr { return nil }

@@ -89,8 +89,10 @@ const (
 	InLinkType // two bytes in host byte order
 	InLinkKind // such as "bridge", padded like a name
 	InGroup    // of the input interface: four bytes in host byte order
+	OutGroup   // likewise, of the output interface
 	EtherType
 	Mark
+	Priority    // the packet's class for tc: four bytes in host byte order
 	DestType    // the type of the route to the destination: four bytes in host byte order
 	SourceType  // likewise, of the route to the source
 	ReverseLink // the index of the input interface if the route to the source leads through it, otherwise 0
@@ -116,6 +118,8 @@ const (
 	Source6
 	Dest6
 	HopLimit
+	Fragment4  // the flags and the offset, two bytes
+	NextHeader // of IPv6; unlike Protocol, it does not skip extension headers
 
 	SourcePort
 	Port // of the destination

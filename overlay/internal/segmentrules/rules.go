@@ -1,0 +1,199 @@
+package segmentrules
+
+import (
+	"cmp"
+	"context"
+	"errors"
+	"fmt"
+	"net/netip"
+	"slices"
+
+	"github.com/cnikit/cnikit/internal/kernel/nft"
+	"github.com/cnikit/cnikit/internal/kernel/ruleset"
+	"github.com/cnikit/cnikit/internal/opaque"
+	"github.com/cnikit/cnikit/internal/segment"
+	"github.com/cnikit/cnikit/internal/wait"
+	"github.com/cnikit/cnikit/overlay"
+	"github.com/cnikit/cnikit/overlay/internal/hostfirewall"
+	"github.com/cnikit/cnikit/overlay/internal/hostnet"
+	"github.com/cnikit/cnikit/reconcile"
+)
+
+// Config configures [Rules].
+type Config struct {
+	Network string // It selects the links, as in [segment.Of], and names the tables.
+	NetNS   string // It is the path of the node's network namespace, or "" for that of the process.
+	Port    int    // The nodes receive the segments' datagrams at this UDP port.
+
+	// SkipAcceptForward removes the network's rule from the host's forward chains, and adds none.
+	SkipAcceptForward bool
+}
+
+// Rules is an [overlay.IncrementalBackend] without devices. Of the nodes it uses only the addresses. Its methods are
+// safe for concurrent use.
+type Rules struct {
+	config  Config
+	keepers map[family]*nft.Keeper
+
+	nodes  opaque.Table[netip.Addr, struct{}]
+	tables opaque.Table[family, tableState]
+
+	cluster    hostfirewall.Cluster
+	forwarding *hostfirewall.Forwarding
+	inspector  *hostfirewall.Inspector
+}
+
+var _ overlay.IncrementalBackend = (*Rules)(nil)
+
+const tablePrefix = "cnikit_segments_"
+
+// New checks the configuration. It does no I/O.
+func New(c Config) (*Rules, error) {
+	switch {
+	case c.Network == "" || len(c.Network) > 200:
+		return nil, fmt.Errorf("network=%q: cannot name an nftables table; use 1 to 200 bytes", c.Network)
+	case c.Port < 1 || c.Port > 65535:
+		return nil, fmt.Errorf("port=%d: not a UDP port; use 1 to 65535", c.Port)
+	}
+
+	r := &Rules{config: c, keepers: map[family]*nft.Keeper{}}
+	for _, f := range families() {
+		r.keepers[f] = nft.NewKeeper(c.NetNS, byte(f), tablePrefix+c.Network)
+	}
+
+	r.forwarding, r.inspector = hostfirewall.New(hostfirewall.Network{
+		NetNS: c.NetNS, Owner: tablePrefix + ruleset.Short(c.Network, ruleset.MaxNetwork), Nodes: r.cluster.Nodes,
+		Bridges: segment.Of(c.Network).BridgePrefix(), AcceptsForward: !c.SkipAcceptForward,
+		Tunnel: hostfirewall.Tunnel{
+			Packets: overlay.Packets{Port: c.Port}, NeverTracked: true, TracksArriving: func() bool { return false },
+		},
+	})
+
+	nodes := nodeStore{r}
+	r.nodes = reconcile.NewTable("segment nodes", nodes, reconcile.TableOptions[netip.Addr, struct{}]{
+		Batch: nodes.write, DeleteFloor: -1, Format: func(a netip.Addr, _ struct{}) string { return a.String() },
+	})
+	r.tables = reconcile.NewTable("segment rules", tableStore{r}, reconcile.TableOptions[family, tableState]{
+		After: []reconcile.Target{r.nodes}, Unaffected: true, Format: r.formatTable,
+	})
+	return r, nil
+}
+
+// Name implements [overlay.Backend].
+func (r *Rules) Name() string { return "segment rules" }
+
+// Overhead implements [overlay.Backend]. The rules add nothing to a packet.
+func (r *Rules) Overhead() int { return 0 }
+
+// Describe implements [overlay.Backend]. No segment may be created before the essential targets have converged.
+func (r *Rules) Describe() overlay.Description {
+	return overlay.Description{
+		Packets:   overlay.Packets{Port: r.config.Port},
+		Essential: []reconcile.Target{r.tables},
+		Local:     []reconcile.Target{r.nodes, r.forwarding.Target()},
+		Obstacles: r.obstacles, Findings: r.findings,
+	}
+}
+
+// Targets implements [overlay.Backend].
+func (r *Rules) Targets() []reconcile.Target {
+	return []reconcile.Target{r.nodes, r.tables, r.forwarding.Target()}
+}
+
+// SetTopology implements [overlay.Backend]. If the topology lacks this node or its address, the last known one stays.
+func (r *Rules) SetTopology(t overlay.Topology) error {
+	var self overlay.Peer
+	switch last := r.cluster.Nodes(); {
+	case t.Self != nil && hostnet.CheckAddress(t.Self.Underlay) == nil:
+		self = withOnlyAddresses(*t.Self)[0]
+	case last != nil:
+		self = last.Self
+	default:
+		return nil
+	}
+
+	r.cluster.Replace(self, withOnlyAddresses(t.Peers...))
+	r.nodes.Replace(addressesOf(t.Peers))
+	r.forwarding.Update()
+
+	want := map[family]tableState{}
+	for _, f := range families() {
+		want[f] = r.desired()
+	}
+	r.tables.Replace(want)
+	return nil
+}
+
+// AcceptsChanges implements [overlay.IncrementalBackend].
+func (r *Rules) AcceptsChanges(of overlay.Backend) bool { return of == overlay.Backend(r) }
+
+// ChangePeers implements [overlay.IncrementalBackend].
+func (r *Rules) ChangePeers(c overlay.Change) error {
+	if !r.nodes.Synced() {
+		return errors.New("change peers: the segment rules need a whole topology; call SetTopology")
+	}
+	r.cluster.Change(overlay.Change{Removed: withOnlyAddresses(c.Removed...), Added: withOnlyAddresses(c.Added...)})
+
+	var removed []netip.Addr
+	for a := range addressesOf(c.Removed) {
+		if !r.cluster.IsNode(a) { // Nodes behind NAT may share an address.
+			removed = append(removed, a)
+		}
+	}
+	r.nodes.Amend(addressesOf(c.Added), removed)
+	return nil
+}
+
+// withOnlyAddresses returns the nodes without their Pod CIDRs, paths and tunnels, which belong to the primary network.
+func withOnlyAddresses(nodes ...overlay.Peer) []overlay.Peer {
+	all := make([]overlay.Peer, len(nodes))
+	for i, n := range nodes {
+		all[i] = overlay.Peer{Name: n.Name, Underlay: n.Underlay, Public: n.Public, SiteAddress: n.SiteAddress}
+	}
+	return all
+}
+
+// addressesOf returns the addresses from which the peers send, and at which they receive.
+func addressesOf(peers []overlay.Peer) map[netip.Addr]struct{} {
+	all := make(map[netip.Addr]struct{}, len(peers))
+	for _, p := range peers {
+		for _, a := range hostfirewall.AddressesOf(p) {
+			if hostnet.CheckAddress(a) == nil { // The devices report the others.
+				all[a] = struct{}{}
+			}
+		}
+	}
+	return all
+}
+
+// desired returns the desired state of each table.
+func (r *Rules) desired() tableState {
+	self := cmp.Or(r.cluster.Nodes(), &hostfirewall.Nodes{}).Self
+	own := []netip.Addr{self.Underlay, cmp.Or(self.SiteAddress, self.Public)}
+	return tableState{own: slices.DeleteFunc(own, func(a netip.Addr) bool { return !a.IsValid() })}
+}
+
+// Watch implements [overlay.Backend].
+func (r *Rules) Watch(ctx context.Context, trigger func(...reconcile.Target)) error {
+	loops := []func(context.Context) error{
+		func(ctx context.Context) error { return r.pollFindings(ctx, trigger) },
+	}
+	for _, keeper := range r.keepers {
+		loops = append(loops, func(ctx context.Context) error {
+			return keeper.Watch(ctx, func() { trigger(r.Targets()...) })
+		})
+	}
+	if !r.config.SkipAcceptForward {
+		loops = append(loops, func(ctx context.Context) error { return r.forwarding.Watch(ctx, trigger) })
+	}
+	return wait.Together(ctx, loops...)
+}
+
+// Cleanup implements [overlay.Backend]. Call it only after the segments are gone, because it opens them.
+func (r *Rules) Cleanup(ctx context.Context) error {
+	errs := []error{r.forwarding.Remove(ctx)}
+	for _, keeper := range r.keepers {
+		errs = append(errs, keeper.Do((*nft.Conn).Remove))
+	}
+	return errors.Join(errs...)
+}
