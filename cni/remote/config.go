@@ -72,6 +72,8 @@ func (c *Client) set(m ordered.Member) (want string, ok bool) {
 		return "true or false", json.Unmarshal(m.Value, &c.Vital) == nil
 	case "gate", "skipMTU": // the handlers read them
 		return "true or false", json.Unmarshal(m.Value, new(bool)) == nil
+	case "annotations": // They are read for the record.
+		return "a list of keys", json.Unmarshal(m.Value, new([]string)) == nil
 	case "env":
 		c.Env = nil // the decoder would write into the caller's slice
 		return "a list of names", json.Unmarshal(m.Value, &c.Env) == nil

@@ -52,6 +52,17 @@ type Attachment struct {
 	// It is 0 if there is no such link, and whenever the index could name another link: after a reboot, or if the kernel
 	// has reused it. So delete nothing for 0. The functions that decide whether an attachment is gone always get 0.
 	LinkIndex int `json:"linkIndex,omitempty"`
+
+	// Annotations has what is known of the pod's annotations, as they were at its ADD. Whoever creates the pod chooses
+	// them. The keys are those that the configuration lists in "agent": {"annotations": [...]}, which package
+	// overlay/agent fills from Config.PodAnnotations.
+	//
+	//	value, known := a.Annotations[key]
+	//
+	// The value is "" if the pod has no such annotation, or an empty one. A key is absent if that is unknown, because the
+	// key was not listed at the pod's ADD, or the runtime passes no annotations. Keep what you have for such a pod. The
+	// map is nil if no key was listed then.
+	Annotations map[string]string `json:"annotations,omitzero"`
 }
 
 func (a Attachment) key() wire.Key { return wire.KeyOf(a.Network, a.ContainerID, a.IfName) }

@@ -6,8 +6,8 @@
 //
 // # Protocol
 //
-// Each connection carries one HTTP/1.0 POST to /v1/plugin, /v1/ipam, /v1/notices or /v1/node, and closing it cancels
-// the handler:
+// Each connection carries one HTTP/1.0 POST to /v1/plugin, /v1/ipam, /v1/notices, /v1/node or /v1/query/NAME, and
+// closing it cancels the handler:
 //
 //	curl --unix-socket agent.sock 'http://localhost/v1/plugin?CNI_COMMAND=STATUS' \
 //		-d '{"cniVersion":"1.1.0","name":"thick"}'
@@ -23,6 +23,8 @@
 //	403  another user
 //	404  unknown service
 //
+// A query has only CNI_COMMAND. Its body is the question, and that of the status 200 is the answer.
+//
 // TestVersionSkew replays recordings of other versions; its flag -record NAME adds one.
 //
 // # Files
@@ -35,5 +37,6 @@
 //	{"version": 2, "closed": ["*"], "open": ["kube-system"]}
 //
 // The directory of notices has a file for each attachment, with the JSON form of [Stored]. The keys "linkIndex" and
-// "boot" are optional: only the agent writes them, and an older one drops them when it rewrites the file.
+// "boot" are optional: only the agent writes them, and an older one drops them when it rewrites the file. The same
+// happens to "annotations", which is then unknown.
 package wire

@@ -26,6 +26,8 @@ type Record struct {
 	MAC          string         `json:"mac,omitempty"`
 	Addresses    []netip.Prefix `json:"addresses,omitempty"`
 	LinkIndex    int            `json:"linkIndex,omitempty"`
+
+	Annotations map[string]string `json:"annotations,omitzero"`
 }
 
 // Stored is the content of a record's file.
@@ -40,6 +42,7 @@ func Describe(r *cni.Request[struct{}], netns string) Record {
 	a.PodNamespace, _ = r.Args.Get("K8S_POD_NAMESPACE")
 	a.PodName, _ = r.Args.Get("K8S_POD_NAME")
 	a.PodUID, _ = r.Args.Get("K8S_POD_UID")
+	a.Annotations = namedAnnotations(r)
 
 	prev := r.PrevResult
 	a.Addresses = prev.Addresses(-1) // those without an interface
@@ -57,6 +60,26 @@ func Describe(r *cni.Request[struct{}], netns string) Record {
 		}
 	}
 	return a
+}
+
+// namedAnnotations returns the annotations that "agent" names in the configuration, with "" for one that the pod lacks.
+// The result is nil if it names none, and empty if the runtime passes none.
+func namedAnnotations(r *cni.Request[struct{}]) map[string]string {
+	var config struct {
+		Agent struct{ Annotations []string }
+	}
+	_ = json.Unmarshal(r.RawConfig, &config) // The plugin has refused another type.
+	if len(config.Agent.Annotations) == 0 {
+		return nil
+	}
+
+	named := map[string]string{}
+	if all := r.Pod().Annotations; all != nil {
+		for _, key := range config.Agent.Annotations {
+			named[key] = all[key]
+		}
+	}
+	return named
 }
 
 // Records is a directory with a file for each attachment.
