@@ -57,6 +57,11 @@ type Config struct {
 	Executables Executables
 	Serve       Services // -serve
 
+	// PodAnnotations are the keys of the annotations that the pod hooks get in server.Attachment, such as
+	// "example.com/quota". The agent asks the runtime for them, and stores them with the record of each new pod, so
+	// [Hooks].PodAdded also gets them after a restart. It needs no access to the API server for that.
+	PodAnnotations []string
+
 	// Plugins are linked into this program, so that one file is agent and plugins. The agent installs that file under
 	// each of their names, and serves the plugin when it is executed by that name. If Executables.From has the file
 	// PROGRAM-plugins, which must serve the same plugins with [cni.Builtin.Main], the agent installs that instead.
@@ -183,6 +188,7 @@ func (c Config) withDefaults() Config {
 	}
 	c.Filter.KeepSource = slices.Clone(c.Filter.KeepSource) // -keep-source appends to it
 	c.Conflist.Chain = slices.Clone(c.Conflist.Chain)       // features may change it
+	c.PodAnnotations = slices.Clone(c.PodAnnotations)       // Features may append to it.
 	return c
 }
 

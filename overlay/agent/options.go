@@ -283,6 +283,7 @@ func (o *options) fileSettings() (conflist.Settings, error) {
 	s.BinDir, s.From = o.Executables.Dir, o.Executables.From
 	s.Builtin = o.Plugins
 	s.Chain = o.Conflist.chain()
+	s.PodAnnotations = o.PodAnnotations
 	if o.StatusFile != "" {
 		s.RunDir = filepath.Dir(o.StatusFile)
 	}

@@ -111,6 +111,8 @@ func (o *options) validateRole() error {
 		return refuse("Config.Conflist")
 	case o.Serve != Services{}:
 		return refuse("a service for plugins in Config.Serve")
+	case len(o.PodAnnotations) > 0:
+		return refuse("Config.PodAnnotations")
 	case len(o.Filter.KeepSource) > 0, o.Filter.TranslateSources:
 		return refuse("NAT in Config.Filter")
 	case o.backend().Describe().TunnelAddresses:

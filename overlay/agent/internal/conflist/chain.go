@@ -131,8 +131,7 @@ func misspelledCapability(name string) string {
 	}
 
 	for _, known := range []string{
-		"io.kubernetes.cri.pod-annotations", "portMappings", "ipRanges", "bandwidth", "infinibandGUID", "deviceID",
-		"cgroupPath",
+		annotationsCapability, "portMappings", "ipRanges", "bandwidth", "infinibandGUID", "deviceID", "cgroupPath",
 	} {
 		if name != known && stem(name) == stem(known) {
 			return known

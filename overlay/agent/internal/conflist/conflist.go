@@ -63,6 +63,8 @@ type Settings struct {
 
 	Chain []ChainedPlugin // added to the default conflist, and to that of any template
 
+	PodAnnotations []string // The plugin that sends notices records these annotations.
+
 	BinDir, From string      // BinDir is empty if something else installs the plugins
 	Builtin      cni.Builtin // the plugins whose source is this program
 	Replace      bool
@@ -286,7 +288,7 @@ func (s Settings) Validate(podCIDRs []netip.Prefix, mtu int) error {
 	if s.Plugin != "bridge" && s.Plugin != "ptp" {
 		return cli.Invalid("-plugin", s.Plugin, "is not known", "use bridge, ptp or auto, or set -conflist-template")
 	}
-	if err := cmp.Or(cli.Absolute("-data-dir", s.DataDir), s.badChain); err != nil {
+	if err := cmp.Or(cli.Absolute("-data-dir", s.DataDir), s.badChain, s.validateAnnotations()); err != nil {
 		return err
 	}
 

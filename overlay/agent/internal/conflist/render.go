@@ -7,6 +7,7 @@ import (
 	"errors"
 	"fmt"
 	"net/netip"
+	"regexp"
 	"slices"
 	"strings"
 
@@ -16,6 +17,7 @@ import (
 	"github.com/cnikit/cnikit/internal/codes"
 	"github.com/cnikit/cnikit/internal/ordered"
 	"github.com/cnikit/cnikit/ipam/plugin"
+	"github.com/cnikit/cnikit/overlay/agent/internal/cli"
 	"github.com/cnikit/cnikit/overlay/agent/internal/host"
 	"github.com/cnikit/cnikit/overlay/agent/internal/text"
 	"github.com/cnikit/cnikit/reconcile"
@@ -236,7 +238,7 @@ func (s Settings) useGate(config map[string]any, serve Services) bool {
 		return false
 	}
 
-	settings := agentSettings(config)
+	settings := objectAt(config, "agent")
 	settings["gate"] = true
 	if !serve.IPAM {
 		settings["skipMTU"] = true
@@ -244,21 +246,21 @@ func (s Settings) useGate(config map[string]any, serve Services) bool {
 	return true
 }
 
-// agentSettings returns the object "agent" of a plugin, in which a template may set time limits.
-func agentSettings(config map[string]any) map[string]any {
-	settings, ok := config["agent"].(map[string]any)
+// objectAt returns an object in the configuration of a plugin, and adds it unless the template has one.
+func objectAt(config map[string]any, key string) map[string]any {
+	object, ok := config[key].(map[string]any)
 	if !ok {
-		settings = map[string]any{}
-		config["agent"] = settings
+		object = map[string]any{}
+		config[key] = object
 	}
-	return settings
+	return object
 }
 
 // connect adds the socket to each plugin that use has changed, and reports whether there was one.
 func (s Settings) connect(members []any, use func(config map[string]any) bool) (found bool) {
 	for _, member := range members {
 		if config, _ := member.(map[string]any); use(config) {
-			agentSettings(config)["socket"] = Socket(s.DataDir, s.Network)
+			objectAt(config, "agent")["socket"] = Socket(s.DataDir, s.Network)
 			found = true
 		}
 	}
@@ -282,7 +284,32 @@ func (s Settings) useNotices(config map[string]any) bool {
 		return false
 	}
 	config["notify"] = NoticesType
+	s.askForAnnotations(config)
 	return true
+}
+
+// askForAnnotations makes the runtime pass a pod's annotations to a plugin that sends notices. The plugin also gets the
+// keys to keep, because behind a gate it writes the record itself.
+func (s Settings) askForAnnotations(config map[string]any) {
+	if len(s.PodAnnotations) > 0 {
+		objectAt(config, "capabilities")[annotationsCapability] = true
+		objectAt(config, "agent")["annotations"] = s.PodAnnotations
+	}
+}
+
+// annotationsCapability is the key of runtimeConfig with a pod's annotations.
+const annotationsCapability = "io.kubernetes.cri.pod-annotations"
+
+// validateAnnotations refuses a key that no pod can have, such as a prefix or a pattern.
+func (s Settings) validateAnnotations() error {
+	valid := regexp.MustCompile(`^([A-Za-z0-9.-]+/)?[A-Za-z0-9]([\w.-]{0,61}[A-Za-z0-9])?$`)
+	for i, key := range s.PodAnnotations {
+		if !valid.MatchString(key) {
+			return cli.Invalid(fmt.Sprintf("Config.PodAnnotations[%d]", i), key, "is not the key of an annotation",
+				"write one whole key, such as example.com/quota")
+		}
+	}
+	return nil
 }
 
 // sendsNotices accepts a plugin of any type, if the template says that it sends notices. A type's suffix is not
