@@ -38,8 +38,10 @@ type client struct {
 func newClient(config *rest.Config, r Resource, example Object, log *slog.Logger) (*client, error) {
 	version := schema.GroupVersion{Group: r.Group, Version: r.Version}
 	scheme := runtime.NewScheme()
-	scheme.AddKnownTypeWithName(version.WithKind(r.Kind), example)
 	metav1.AddToGroupVersion(scheme, version)
+	if r.Kind != "" {
+		scheme.AddKnownTypeWithName(version.WithKind(r.Kind), example)
+	}
 
 	config = rest.CopyConfig(config)
 	config.APIPath, config.GroupVersion = "/apis", &version
@@ -48,6 +50,9 @@ func newClient(config *rest.Config, r Resource, example Object, log *slog.Logger
 	}
 
 	config.NegotiatedSerializer = serializer.NewCodecFactory(scheme).WithoutConversion()
+	if r.Kind == "" {
+		config.NegotiatedSerializer = rawSerializer{config.NegotiatedSerializer}
+	}
 	config.AcceptContentTypes = runtime.ContentTypeJSON
 	if _, ok := example.(message); ok {
 		config.AcceptContentTypes = runtime.ContentTypeProtobuf + "," + runtime.ContentTypeJSON

@@ -20,4 +20,5 @@
 // client-go before v0.35 streams lists only with KUBE_FEATURE_WatchListClient=true in the environment.
 //
 // [Informed] fills the same stores from the program's own informer instead, and a [Monitor] detects its outages.
+// A [Share] lets one watcher serve further readers.
 package kubewatch

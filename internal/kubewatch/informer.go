@@ -24,7 +24,7 @@ const (
 
 // An Informed fills a store from the program's own informer, as a [Watcher] does from its own requests.
 // It does not start, stop or configure the informer.
-type Informed[O any, P Pointer[O], T any] struct {
+type Informed[P Object, T any] struct {
 	Informer cache.SharedInformer
 	Name     string            // of the resource, such as "pods"
 	Convert  func(P) (T, bool) // as for [New]; it must not change the object
@@ -34,8 +34,8 @@ type Informed[O any, P Pointer[O], T any] struct {
 
 // Run is like [Watcher.Run]. It returns nil when ctx ends, and an error if the informer has stopped or its objects
 // are unusable. It removes its handler in both cases.
-func (i Informed[O, P, T]) Run(ctx context.Context, store Store[T], deliver func(Failure)) error {
-	h := &handler[O, P, T]{
+func (i Informed[P, T]) Run(ctx context.Context, store Store[T], deliver func(Failure)) error {
+	h := &handler[P, T]{
 		convert: i.Convert, store: store, changed: make(chan struct{}, 1), known: map[cache.ObjectName]versioned[T]{},
 	}
 
@@ -55,7 +55,7 @@ func (i Informed[O, P, T]) Run(ctx context.Context, store Store[T], deliver func
 }
 
 // watch polls the informer, passes complete lists to the store and calls deliver, until ctx ends.
-func (i Informed[O, P, T]) watch(ctx context.Context, h *handler[O, P, T],
+func (i Informed[P, T]) watch(ctx context.Context, h *handler[P, T],
 	registration cache.ResourceEventHandlerRegistration, deliver func(Failure),
 ) error {
 	health := informerHealth{
@@ -102,14 +102,14 @@ func (i Informed[O, P, T]) watch(ctx context.Context, h *handler[O, P, T],
 	return nil
 }
 
-func (i Informed[O, P, T]) stopped() error {
+func (i Informed[P, T]) stopped() error {
 	return fmt.Errorf("the informer for %s has stopped; keep it running as long as the source runs", i.Name)
 }
 
 // A handler passes the events of an informer to a store. The informer presents a list as single events, deletions
 // first. The handler collects them for one Replace, so that the sink can check the list, and an object and its
 // successor leave no gap.
-type handler[O any, P Pointer[O], T any] struct {
+type handler[P Object, T any] struct {
 	convert func(P) (T, bool)
 	store   Store[T]
 	changed chan struct{} // of capacity 1
@@ -139,22 +139,22 @@ type progress struct {
 func (p progress) listInProgress() bool { return !p.listed || !p.relistStart.IsZero() }
 
 // OnAdd implements [cache.ResourceEventHandler].
-func (h *handler[O, P, T]) OnAdd(obj any, initial bool) {
+func (h *handler[P, T]) OnAdd(obj any, initial bool) {
 	if object, ok := h.typed(obj); ok {
 		h.set(object, !initial)
 	}
 }
 
 // OnUpdate implements [cache.ResourceEventHandler]. A resync has the same object twice.
-func (h *handler[O, P, T]) OnUpdate(old, obj any) {
-	before, _ := old.(P)
-	if object, ok := h.typed(obj); ok && object != before {
-		h.set(object, before == nil || object.GetResourceVersion() != before.GetResourceVersion())
+func (h *handler[P, T]) OnUpdate(old, obj any) {
+	before, known := old.(P)
+	if object, ok := h.typed(obj); ok && obj != old {
+		h.set(object, !known || object.GetResourceVersion() != before.GetResourceVersion())
 	}
 }
 
 // OnDelete implements [cache.ResourceEventHandler]. It uses only the key of a tombstone, whose object may be nil.
-func (h *handler[O, P, T]) OnDelete(obj any) {
+func (h *handler[P, T]) OnDelete(obj any) {
 	var name cache.ObjectName
 	tombstone, missed := obj.(cache.DeletedFinalStateUnknown)
 	if missed {
@@ -174,7 +174,7 @@ func (h *handler[O, P, T]) OnDelete(obj any) {
 }
 
 // typed converts obj to P. For another type it records an error, which ends Run.
-func (h *handler[O, P, T]) typed(obj any) (P, bool) {
+func (h *handler[P, T]) typed(obj any) (P, bool) {
 	object, ok := obj.(P)
 	if !ok {
 		h.mu.Lock()
@@ -187,7 +187,7 @@ func (h *handler[O, P, T]) typed(obj any) (P, bool) {
 }
 
 // set records an added or updated object. fresh means that the informer has just received this version.
-func (h *handler[O, P, T]) set(object P, fresh bool) {
+func (h *handler[P, T]) set(object P, fresh bool) {
 	value, wanted := h.convert(object)
 	name, version := cache.MetaObjectToName(object), Version(object.GetResourceVersion())
 
@@ -214,7 +214,7 @@ func (h *handler[O, P, T]) set(object P, fresh bool) {
 }
 
 // remove forgets an object, and deletes it from the store unless a list is in progress. The caller holds h.mu.
-func (h *handler[O, P, T]) remove(name cache.ObjectName) {
+func (h *handler[P, T]) remove(name cache.ObjectName) {
 	old, ok := h.known[name]
 	delete(h.known, name)
 	if ok && !h.listInProgress() && h.store.Delete(old.value) {
@@ -223,7 +223,7 @@ func (h *handler[O, P, T]) remove(name cache.ObjectName) {
 }
 
 // beginRelist notes the start of a relist. It is called with h.mu held.
-func (h *handler[O, P, T]) beginRelist() {
+func (h *handler[P, T]) beginRelist() {
 	if !h.listInProgress() {
 		h.relistStart = time.Now()
 		wait.Notify(h.changed)
@@ -231,14 +231,14 @@ func (h *handler[O, P, T]) beginRelist() {
 }
 
 // relisted reports whether a relist counts as complete.
-func (h *handler[O, P, T]) relisted() bool {
+func (h *handler[P, T]) relisted() bool {
 	h.mu.Lock()
 	defer h.mu.Unlock()
 	return !h.relistStart.IsZero() && (time.Since(h.lastEvent) >= relistPause || time.Since(h.relistStart) >= relistLimit)
 }
 
 // replace passes the collected objects to the store.
-func (h *handler[O, P, T]) replace(version string) {
+func (h *handler[P, T]) replace(version string) {
 	h.mu.Lock()
 	defer h.mu.Unlock()
 
@@ -253,7 +253,7 @@ func (h *handler[O, P, T]) replace(version string) {
 	h.listed, h.relistStart = true, time.Time{}
 }
 
-func (h *handler[O, P, T]) state() progress {
+func (h *handler[P, T]) state() progress {
 	h.mu.Lock()
 	defer h.mu.Unlock()
 	return h.progress

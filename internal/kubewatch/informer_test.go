@@ -115,7 +115,7 @@ func (p *project) watch() (stop func()) {
 	}
 	f, err := New(p.api.Config(), Resource{Version: "v1", Kind: "Pod"}, name, slog.New(slog.DiscardHandler))
 	require.NoError(p, err)
-	informed := Informed[corev1.Pod, *corev1.Pod, string]{
+	informed := Informed[*corev1.Pod, string]{
 		Informer: counted{p.SharedInformer, &p.handlers}, Name: "pods", Convert: name, Monitor: f.Monitor(),
 	}
 	p.background(informed.Monitor.Run)
@@ -209,7 +209,7 @@ func TestLaterListOfAnInformerIsOneReplace(t *testing.T) {
 func TestLaterListEndsInABusyCluster(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		s := &server{}
-		h := &handler[corev1.Pod, *corev1.Pod, string]{
+		h := &handler[*corev1.Pod, string]{
 			convert: func(p *corev1.Pod) (string, bool) { return p.Name, true },
 			store:   s, known: map[cache.ObjectName]versioned[string]{},
 		}

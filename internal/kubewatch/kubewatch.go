@@ -22,7 +22,7 @@ const Late = 30 * time.Second
 
 // A Resource describes the objects to watch.
 type Resource struct {
-	Group, Version, Kind string
+	Group, Version, Kind string // Kind is empty for [Raw].
 	Name                 string // in the path, such as "pods"
 	Namespaced           bool
 	Namespace            string // empty: all
@@ -65,6 +65,8 @@ type Feed[T any] func(ctx context.Context, store Store[T], deliver func(Failure)
 // A Watcher watches one resource, and converts its objects to T. It runs once.
 type Watcher[T any] struct {
 	requests *requests
+	convert  func(Object) (T, bool)
+	guests   []Guest
 	log      *slog.Logger
 }
 
@@ -73,19 +75,42 @@ type Watcher[T any] struct {
 func New[O any, P Pointer[O], T any](config *rest.Config, r Resource,
 	convert func(P) (T, bool), log *slog.Logger,
 ) (*Watcher[T], error) {
-	c, err := newClient(config, r, P(new(O)), log)
+	newObject := func() Object { return P(new(O)) }
+	return newWatcher(config, r, newObject, func(o Object) (T, bool) { return convert(o.(P)) }, log)
+}
+
+// ForGuests returns a watcher for [Share.Serve]. It needs no Resource.Namespaced.
+func ForGuests(config *rest.Config, r Resource, newObject func() Object, log *slog.Logger) (*Watcher[any], error) {
+	return newWatcher(config, r, newObject, func(Object) (any, bool) { return nil, true }, log)
+}
+
+func newWatcher[T any](config *rest.Config, r Resource, newObject func() Object,
+	convert func(Object) (T, bool), log *slog.Logger,
+) (*Watcher[T], error) {
+	c, err := newClient(config, r, newObject(), log)
 	if err != nil {
 		return nil, err
 	}
 
-	return &Watcher[T]{log: log, requests: &requests{
-		Resource: r, client: c, health: health{changed: make(chan struct{}, 1)},
-		newObject: func() Object { return P(new(O)) },
-		convert: func(o Object) (runtime.Object, bool) {
-			value, wanted := convert(o.(P))
-			return &item[T]{o.GetNamespace(), o.GetName(), o.GetResourceVersion(), value}, wanted
-		},
-	}}, nil
+	w := &Watcher[T]{log: log, convert: convert}
+	w.requests = &requests{
+		Resource: r, client: c, health: health{changed: make(chan struct{}, 1)}, newObject: newObject, convert: w.itemOf,
+	}
+	return w, nil
+}
+
+// itemOf converts an object for the store and for each guest.
+func (w *Watcher[T]) itemOf(o Object) (_ runtime.Object, wanted bool) {
+	i := &item[T]{namespace: o.GetNamespace(), name: o.GetName(), version: o.GetResourceVersion()}
+	if i.namespace != "" {
+		w.requests.Namespaced = true // A program's own resource does not say so.
+	}
+
+	for _, g := range w.guests {
+		i.ofGuests = append(i.ofGuests, g.Convert(o))
+	}
+	i.value, wanted = w.convert(o)
+	return i, wanted
 }
 
 // Client returns the client for the next request of the caller, such as a write.
@@ -101,12 +126,13 @@ func (w *Watcher[T]) AwaitServer(ctx context.Context, err error) { w.requests.aw
 
 // Run fills the store until ctx ends. After changes of the store or of the failure, it calls deliver on the calling
 // goroutine; the watch does not wait for that. The store is at least as new as the failure, which is zero while the
-// objects are watched.
+// objects are watched. The same goes for the guests in a context from [Share.Offer].
 func (w *Watcher[T]) Run(ctx context.Context, store Store[T], deliver func(Failure)) {
 	r := w.requests
 	defer r.client.close()
 
-	filled := &adapter[T]{store: store, changed: r.health.changed, objects: &r.objects}
+	w.guests = guestsOf(ctx, r.Resource)
+	filled := &adapter[T]{store: store, guests: w.guests, changed: r.health.changed, objects: &r.objects}
 	source := &cache.ListWatch{ListWithContextFunc: r.list, WatchFuncWithContext: r.watch}
 	reflector := cache.NewReflectorWithOptions(source, nil, filled, cache.ReflectorOptions{
 		Name: r.Reader, TypeDescription: r.Name,
@@ -143,6 +169,9 @@ func (w *Watcher[T]) Run(ctx context.Context, store Store[T], deliver func(Failu
 		if late && failure.Err == nil && !filled.listed.Load() {
 			failure = r.lateFailure()
 		}
+		for _, g := range w.guests {
+			g.Report(failure)
+		}
 		deliver(failure)
 	}
 }
@@ -157,6 +186,7 @@ func (w *Watcher[T]) Feed(ctx context.Context, store Store[T], deliver func(Fail
 type item[T any] struct {
 	namespace, name, version string
 	value                    T
+	ofGuests                 []any
 }
 
 // GetObjectMeta implements [metav1.ObjectMetaAccessor]. An embedded ObjectMeta would be larger than most values.
@@ -173,6 +203,7 @@ func (i *item[T]) DeepCopyObject() runtime.Object { return i }
 // An adapter passes the items of the reflector to a store.
 type adapter[T any] struct {
 	store   Store[T]
+	guests  []Guest
 	changed chan struct{}
 	listed  atomic.Bool
 	objects *atomic.Int64
@@ -180,19 +211,33 @@ type adapter[T any] struct {
 
 var _ cache.ReflectorStore = (*adapter[int])(nil)
 
-func (a *adapter[T]) Add(obj any) error    { return a.pass(obj, a.store.Set) }
-func (a *adapter[T]) Update(obj any) error { return a.pass(obj, a.store.Set) }
-func (a *adapter[T]) Delete(obj any) error { return a.pass(obj, a.store.Delete) }
+func (a *adapter[T]) Add(obj any) error    { return a.pass(obj, a.store.Set, Guest.Set) }
+func (a *adapter[T]) Update(obj any) error { return a.pass(obj, a.store.Set, Guest.Set) }
+func (a *adapter[T]) Delete(obj any) error { return a.pass(obj, a.store.Delete, Guest.Delete) }
 func (a *adapter[T]) Resync() error        { return nil }
 
-func (a *adapter[T]) pass(obj any, to func(T) bool) error {
-	if to(obj.(*item[T]).value) {
+func (a *adapter[T]) pass(obj any, toStore func(T) bool, toGuest func(Guest, any) bool) error {
+	i := obj.(*item[T])
+	changed := toStore(i.value)
+	for n, g := range a.guests {
+		changed = toGuest(g, i.ofGuests[n]) || changed
+	}
+
+	if changed {
 		wait.Notify(a.changed)
 	}
 	return nil
 }
 
 func (a *adapter[T]) Replace(items []any, version string) error {
+	for n, g := range a.guests {
+		all := make([]any, len(items))
+		for i, obj := range items {
+			all[i] = obj.(*item[T]).ofGuests[n]
+		}
+		g.Replace(all, version)
+	}
+
 	all := make([]T, len(items))
 	for i, obj := range items {
 		all[i] = obj.(*item[T]).value

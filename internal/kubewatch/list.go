@@ -67,7 +67,9 @@ func (l *listReader) read(body io.Reader) error {
 }
 
 func (l *listReader) checkKind(kind string) error {
-	if kind != l.kind+"List" {
+	// A CRD may choose any kind for its list. But a Status, or a proxy's answer, must never count as an empty list.
+	anyList := l.kind == "" && kind != "Status" && l.meta.ResourceVersion != ""
+	if kind != l.kind+"List" && !anyList {
 		return fmt.Errorf("decode the list: the answer has the kind %q", kind)
 	}
 	return nil

@@ -202,7 +202,7 @@ func (s *Source) watch(ctx context.Context, sink overlay.Sink) error {
 		return watcher.Feed(ctx, mirror, r.deliver)
 	}
 
-	informed := kubewatch.Informed[corev1.Node, *corev1.Node, *nodeEvent]{
+	informed := kubewatch.Informed[*corev1.Node, *nodeEvent]{
 		Informer: s.opts.Informer, Name: "nodes", Convert: mirror.convert,
 	}
 	if watcher != nil {

@@ -60,7 +60,7 @@ func newFeed[O any, P kubewatch.Pointer[O], T any](r *run, resource kubewatch.Re
 	convert func(P) (T, bool),
 ) (kubewatch.Feed[T], error) {
 	if informer != nil {
-		return kubewatch.Informed[O, P, T]{
+		return kubewatch.Informed[P, T]{
 			Informer: informer, Name: resource.Name, Convert: convert, Validate: validatePods, Monitor: r.monitor,
 		}.Run, nil
 	}
