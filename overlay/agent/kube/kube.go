@@ -74,6 +74,8 @@ type Cluster struct {
 
 	mu        sync.Mutex
 	connected *API
+	watched   bool // The program has called Watch.
+	shares
 }
 
 // An API is a program's access to Kubernetes. The agent lists and watches a resource itself only if its informer
@@ -186,7 +188,8 @@ func (k *feature) validate() error {
 		return cli.Invalid("-source", k.kind, "is not a source of nodes", "use file or kube")
 	}
 	for _, other := range others {
-		if cli.Given(k.flags, other) {
+		needed := other == "kubeconfig" && k.watched
+		if cli.Given(k.flags, other) && !needed {
 			return fmt.Errorf("-%s: has no meaning with -source %s; omit one of them", other, k.kind)
 		}
 	}
@@ -261,7 +264,7 @@ func (k *feature) newSource(log *slog.Logger, onError func(error)) (overlay.Sour
 	if err != nil {
 		return nil, err
 	}
-	return k.source, nil
+	return k.shareNodes(k.source), nil
 }
 
 // start returns the hooks that write to the API server, for -advertise, -events and -node-condition.

@@ -12,12 +12,14 @@ import (
 	"sync/atomic"
 	"time"
 
+	corev1 "k8s.io/api/core/v1"
 	networkingv1 "k8s.io/api/networking/v1"
 
 	"github.com/cnikit/cnikit/cni"
 	"github.com/cnikit/cnikit/cni/remote"
 	"github.com/cnikit/cnikit/cni/remote/server"
 	"github.com/cnikit/cnikit/internal/codes"
+	"github.com/cnikit/cnikit/internal/kubewatch"
 	"github.com/cnikit/cnikit/internal/wait"
 	"github.com/cnikit/cnikit/overlay"
 	"github.com/cnikit/cnikit/overlay/agent"
@@ -50,6 +52,7 @@ type policies struct {
 
 	topologyChanged chan struct{}
 	podCIDRs        *podCIDRs
+	shares          []*kubewatch.Share // The source also serves the program's watches of these resources.
 
 	// The source's last errors. peersErr concerns other nodes' Pods, and awaitSource ignores it.
 	sourceErr, peersErr atomic.Pointer[error]
@@ -67,6 +70,10 @@ func (s *settings) startEnforcing(n *agent.Node) (_ agent.Hooks, err error) {
 	cluster, o := s.cluster, s.Options
 	c := n.Config()
 	p := &policies{node: n, cluster: cluster, topologyChanged: make(chan struct{}, 1), podCIDRs: newPodCIDRs()}
+	p.shares = []*kubewatch.Share{
+		kubewatch.Host(cluster, corev1.SchemeGroupVersion.WithResource("namespaces")),
+		kubewatch.Host(cluster, networkingv1.SchemeGroupVersion.WithResource("networkpolicies")),
+	}
 
 	p.enforcer, err = policy.New(o.withDenials(policy.Config{
 		Node: c.Node, Network: c.Network, Bridge: c.Conflist.Bridge, SkipOwnNode: !s.ownNode, Log: c.Log,
@@ -155,6 +162,10 @@ func (p *policies) runSource(ctx context.Context, sink policy.Sink, o policykube
 	source, err := policykube.New(api.Config, o)
 	if err != nil {
 		return err
+	}
+
+	for _, share := range p.shares {
+		ctx = share.Offer(ctx)
 	}
 	return source.Run(ctx, sink)
 }
