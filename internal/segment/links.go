@@ -42,6 +42,17 @@ func (l Links) Device(bridge string) string {
 	return deviceKind + strings.TrimPrefix(bridge, bridgeKind)
 }
 
+// BridgeFor returns the bridge for the name of one of the network's bridges or VXLAN devices, and "" for other names.
+func (l Links) BridgeFor(link string) string {
+	if rest, isDevice := strings.CutPrefix(link, deviceKind); isDevice {
+		link = bridgeKind + rest
+	}
+	if !IsBridge(link, l.Group()) {
+		return ""
+	}
+	return link
+}
+
 // BridgePrefix returns what the names of all bridges begin with.
 func (l Links) BridgePrefix() string { return bridgeKind + l.network }
 

@@ -21,6 +21,7 @@ type Op string
 const (
 	Add    Op = "add"    // fails with [ErrExists] if the key exists
 	Set    Op = "set"    // adds or replaces
+	Append Op = "append" // adds a destination to a forwarding entry that can have several
 	Delete Op = "delete" // an absent object is not an error
 )
 
@@ -70,6 +71,8 @@ func (b *Bulk) write(op Op, kind uint16, n int, encode func(out []byte, i int) [
 		flags = unix.NLM_F_CREATE | unix.NLM_F_EXCL
 	case Set:
 		flags = unix.NLM_F_CREATE | unix.NLM_F_REPLACE
+	case Append:
+		flags = unix.NLM_F_CREATE | unix.NLM_F_APPEND
 	case Delete:
 		kind++ // each RTM_DEL constant follows its RTM_NEW
 	}

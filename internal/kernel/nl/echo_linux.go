@@ -59,7 +59,8 @@ type echoes struct {
 	expected      map[echoKey]Neighbor // the last write; zero: a deletion
 }
 
-// An echoKey identifies a neighbor by link and IP, or a forwarding entry by link and MAC address.
+// An echoKey identifies a neighbor by link and IP, or a forwarding entry by link and MAC address. An entry of a flood
+// list also needs its IP.
 type echoKey struct {
 	ip   netip.Addr
 	link int
@@ -68,7 +69,7 @@ type echoKey struct {
 
 func echoOf(n Neighbor, gone bool) (echoKey, Neighbor) {
 	key := echoKey{link: n.Link, ip: n.IP}
-	if n.Forwarding {
+	if n.Forwarding && !n.Floods() {
 		key = echoKey{link: n.Link, mac: n.MAC}
 	}
 	if gone {

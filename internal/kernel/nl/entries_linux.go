@@ -245,6 +245,9 @@ type Neighbor struct {
 	Port, VNI  int // of a forwarding entry; 0: as the device
 }
 
+// Floods reports whether the entry is part of a VXLAN device's flood list, which gets the frames without another entry.
+func (n Neighbor) Floods() bool { return n.Forwarding && n.MAC == [6]byte{} }
+
 func (n Neighbor) String() string {
 	kind := "neighbor"
 	if n.Forwarding {

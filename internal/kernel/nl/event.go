@@ -50,6 +50,9 @@ type Event struct {
 	Protocol   int
 	OtherTable bool // not in the main table
 
+	// Floods is true for an entry of a VXLAN device's flood list, which the kernel never learns by itself.
+	Floods bool
+
 	// Gone is true if the object was deleted.
 	Gone bool
 

@@ -137,7 +137,9 @@ func parseEvent(m nlmsg.Message) (Event, bool) {
 	case unix.RTM_NEWADDR, unix.RTM_DELADDR: // struct ifaddrmsg
 		return Event{Kind: AddrEvent, Link: int32At(m.Data, 4), Gone: m.Kind == unix.RTM_DELADDR}, true
 	case unix.RTM_NEWNEIGH, unix.RTM_DELNEIGH: // struct ndmsg
-		return Event{Kind: NeighEvent, Link: int32At(m.Data, 4), Gone: m.Kind == unix.RTM_DELNEIGH}, true
+		var n Neighbor
+		floods := n.decode(m.Data) && n.Floods()
+		return Event{Kind: NeighEvent, Link: int32At(m.Data, 4), Floods: floods, Gone: m.Kind == unix.RTM_DELNEIGH}, true
 	case unix.RTM_NEWROUTE, unix.RTM_DELROUTE:
 		var r Route
 		r.decode(m.Data)

@@ -184,12 +184,14 @@ func (c *Conn) setLink(op string, l netlink.Link, attr *nlsys.RtAttr) error {
 	return c.onLink(op, l, func(l netlink.Link) error { return c.changeLink(unix.RTM_SETLINK, unix.AF_UNSPEC, l, attr) })
 }
 
+// addrGenModeNone is IN6_ADDR_GEN_MODE_NONE of linux/if_link.h.
+const addrGenModeNone = 1
+
 // SetNoLinkLocal prevents IPv6 from creating a link-local address on a link (addrgenmode none), even if /proc/sys is
 // read-only.
 func (c *Conn) SetNoLinkLocal(l netlink.Link) error {
-	const none = 1 // IN6_ADDR_GEN_MODE_NONE of linux/if_link.h
 	families := nlsys.NewRtAttr(unix.IFLA_AF_SPEC, nil)
-	families.AddRtAttr(unix.AF_INET6, nil).AddRtAttr(unix.IFLA_INET6_ADDR_GEN_MODE, []byte{none})
+	families.AddRtAttr(unix.AF_INET6, nil).AddRtAttr(unix.IFLA_INET6_ADDR_GEN_MODE, []byte{addrGenModeNone})
 	return c.setLink("disable link-local addresses on link", l, families)
 }
 

@@ -1,7 +1,17 @@
 package hostnet
 
+import "net/netip"
+
 // MinIPv6MTU is the minimum MTU of IPv6 (RFC 8200, section 5).
 const MinIPv6MTU = 1280
+
+// VXLANOverhead returns the size of the outer IP, UDP, VXLAN and inner Ethernet headers over an underlay address.
+func VXLANOverhead(underlay netip.Addr) int {
+	if underlay.Is6() {
+		return 70
+	}
+	return 50
+}
 
 // InnerMTU returns the largest packet that a tunnel carries over a link.
 func InnerMTU(linkMTU, overhead int) int { return min(linkMTU, 65535) - overhead }
