@@ -1,0 +1,297 @@
+package segments
+
+import (
+	"fmt"
+	"net/netip"
+	"slices"
+
+	"github.com/cnikit/cnikit/internal/opaque"
+	"github.com/cnikit/cnikit/internal/segment"
+	"github.com/cnikit/cnikit/overlay"
+	"github.com/cnikit/cnikit/overlay/internal/batch"
+	"github.com/cnikit/cnikit/overlay/internal/hostnet"
+	"github.com/cnikit/cnikit/reconcile"
+)
+
+// A keeper has the tables of a started agent. They are all in phase 0, so that held deletes of segments, which a tenant
+// can cause, delay no other table.
+type keeper struct {
+	agentSide
+	kernel *kernel
+
+	// handovers has one key for the devices whose VNI has passed to another segment. Removing them is a change of that
+	// key and not a delete, so nothing holds it back.
+	handovers opaque.Table[string, string]
+	// segments has each segment's links and flood list, by bridge. It ignores addresses that belong to no node.
+	segments opaque.Table[string, state]
+	// remotes has the addresses in all flood lists. A node that leaves is a delete here, which the engine can hold back.
+	remotes opaque.Table[netip.Addr, struct{}]
+	// ports gets its desired state from the kernel, where each port records its bridge.
+	ports opaque.Table[string, port]
+}
+
+// agentSide is what a keeper needs of its agent.
+type agentSide struct {
+	node, network string
+	maxMTU        int                 // It is 0 without a limit.
+	rules         overlay.Description // Its essential targets close the segments.
+
+	trigger func(...reconcile.Target)
+	refresh func() // It makes the agent ask for the findings.
+	engine  func() reconcile.Status
+}
+
+// formerDevices is the only key of the table of handovers.
+const formerDevices = "devices whose VNI has passed to another segment"
+
+// A state is a segment on this node.
+type state struct {
+	label  string // It is the quoted name.
+	vni    int
+	peers  []netip.Addr // They are sorted.
+	faults string
+}
+
+func (s state) equal(o state) bool {
+	return s.label == o.label && s.vni == o.vni && s.faults == o.faults && slices.Equal(s.peers, o.peers)
+}
+
+func (s state) String() string {
+	text := fmt.Sprintf("segment %s with VNI %d to %d nodes", s.label, s.vni, len(s.peers))
+	return hostnet.With(text, s.faults != "", "("+s.faults+")")
+}
+
+// present is what the kernel had of a segment at the last observation or write.
+type present struct {
+	state
+	bridge, device int          // These are link indexes, or 0.
+	floods         []netip.Addr // Unlike peers, it includes the addresses that belong to no node.
+	misdirected    bool         // The device has forwarding entries with another port or VNI.
+	failure        error        // The last write has returned it.
+}
+
+// A port is a link that belongs on a segment's bridge.
+type port struct{ bridge, faults string }
+
+func (p port) String() string {
+	return hostnet.With("port of "+p.bridge, p.faults != "", "("+p.faults+")")
+}
+
+// attach connects the set to an agent, and returns the targets for its engine.
+func (s *Set) attach(a agentSide) []reconcile.Target {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+
+	k := &keeper{agentSide: a, kernel: newKernel(s, a.network)}
+	k.handovers = batch.Table("segment handovers", k.kernel.handoverStore(), reconcile.TableOptions[string, string]{
+		Expected: func(_, _ string) bool { return true },
+		Format:   func(key, devices string) string { return fmt.Sprintf("%s: [%s]", key, devices) },
+	})
+	k.segments = batch.Table("segments", k.kernel.segmentStore(), reconcile.TableOptions[string, state]{
+		After: a.rules.Essential, Unaffected: true, Equal: state.equal,
+	})
+	k.remotes = batch.Table("segment peers", k.kernel.remoteStore(), reconcile.TableOptions[netip.Addr, struct{}]{
+		After: a.rules.Essential, Unaffected: true, DeleteFloor: -1,
+		Format: func(address netip.Addr, _ struct{}) string { return "flood to " + address.String() },
+	})
+	k.ports = batch.Table("segment ports", k.kernel.portStore(), reconcile.TableOptions[string, port]{})
+	k.handovers.Replace(map[string]string{formerDevices: ""})
+	k.ports.Replace(nil)
+
+	// The names of the bridges depend on the network, which was unknown so far.
+	early := s.claims.byName
+	s.claims = newClaims(segment.Of(a.network))
+	for name, c := range early {
+		s.claims.add(name, c.Segment)
+	}
+
+	s.keeper = k
+	s.publishAll()
+	return []reconcile.Target{k.handovers, k.segments, k.remotes, k.ports}
+}
+
+// changeNodes applies a change of the topology.
+func (s *Set) changeNodes(self *overlay.Peer, c overlay.Change) {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+
+	before := s.nodes.self
+	if !s.nodes.change(self, c) || !s.nodes.self.IsValid() {
+		return
+	}
+
+	s.remotes.Replace(s.nodes.peerSet())
+	s.publishAll()
+	if s.nodes.self != before {
+		s.trigger(s.segments)
+	}
+}
+
+// observed records all segments that the kernel has, and returns them in the form of the desired ones.
+func (s *Set) observed(found map[string]present, obstacles reconcile.Findings) map[string]state {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+
+	before := s.present
+	s.present = make(map[string]present, len(found))
+	s.obstacles = obstacles
+	clear(s.vnis)
+
+	seen := make(map[string]state, len(found))
+	for bridge, have := range found {
+		if have.peers = s.nodes.known(have.floods); len(have.peers) == len(have.floods) {
+			have.floods = have.peers // That may be the list which all segments share.
+		} else {
+			s.trigger(s.remotes)
+		}
+		if have.faults != "" {
+			have.failure = before[bridge].failure
+		}
+
+		s.record(bridge, have)
+		s.adopt(bridge, have.state)
+		seen[bridge] = have.state
+	}
+	return seen
+}
+
+// locked calls fn with s.mu held.
+func (s *Set) locked(fn func()) {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	fn()
+}
+
+// The remaining methods are called with s.mu held.
+
+func (s *Set) stateOf(c *claim) state {
+	return state{label: c.label, vni: c.VNI, peers: s.nodes.floodList(c.Segment)}
+}
+
+// publish passes the effects of some claims to the engine.
+func (s *Set) publish(affected map[*claim]bool) {
+	if s.keeper == nil {
+		return
+	}
+
+	changed := map[string]state{}
+	var unwanted []string
+	for c := range affected {
+		s.review(c.name)
+		s.checkHandover(c.VNI)
+		if want := s.decide(c.bridge); want != nil {
+			changed[c.bridge] = s.stateOf(want)
+		} else if s.complete {
+			unwanted = append(unwanted, c.bridge)
+		}
+	}
+
+	if s.nodes.self.IsValid() {
+		s.segments.Amend(changed, unwanted)
+	}
+}
+
+// publishAll passes all claims to the engine.
+func (s *Set) publishAll() {
+	if s.keeper == nil {
+		return
+	}
+
+	for name := range s.flawed {
+		s.review(name)
+	}
+	for name, c := range s.claims.byName {
+		s.review(name)
+		s.checkHandover(c.VNI)
+		s.decide(c.bridge)
+	}
+
+	all := map[string]state{}
+	for bridge := range s.wanted {
+		if want := s.decide(bridge); want != nil {
+			all[bridge] = s.stateOf(want)
+		}
+	}
+
+	switch {
+	case !s.nodes.self.IsValid():
+	case s.complete:
+		s.segments.Replace(all)
+	default:
+		s.segments.Amend(all, nil)
+	}
+}
+
+// inDoubt reports whether the declarations fail to say what should become of a bridge: they are incomplete, or the one
+// for this bridge has been refused. Its segment then stays as it is.
+func (s *Set) inDoubt(bridge string) bool {
+	c := s.claims.byBridge[bridge].holder()
+	if c == nil {
+		return !s.complete
+	}
+	return s.claims.refusal(c) != nil
+}
+
+// decide returns the segment that belongs on a bridge, or nil, and records it.
+func (s *Set) decide(bridge string) *claim {
+	switch c := s.claims.byBridge[bridge].holder(); {
+	case s.inDoubt(bridge):
+	case c != nil && c.spans(s.node):
+		s.wanted[bridge] = c
+	case s.complete:
+		delete(s.wanted, bridge)
+	}
+	return s.wanted[bridge]
+}
+
+// adopt makes the present state of a segment the desired one, if it is in doubt and has none. The engine then repairs
+// it like any other.
+func (s *Set) adopt(bridge string, have state) {
+	if s.wanted[bridge] != nil || !s.inDoubt(bridge) || have.vni == 0 || s.claims.passed(have.vni, bridge) {
+		return
+	}
+	if s.claims.links.BridgeFor(bridge) == "" { // The link was renamed.
+		return
+	}
+
+	c := &claim{Segment: Segment{VNI: have.vni, Nodes: []string{s.node}}, bridge: bridge, label: have.label}
+	for _, address := range have.peers {
+		c.Nodes = append(c.Nodes, s.nodes.names[address])
+	}
+	s.wanted[bridge] = c
+	s.segments.Set(bridge, s.stateOf(c))
+}
+
+// abandon reports whether a segment's VNI has passed to another, and then makes sure that its devices do not return.
+func (s *Set) abandon(bridge string, vni int) bool {
+	passed := s.claims.passed(vni, bridge)
+	if want := s.wanted[bridge]; passed && want != nil && want.VNI == vni {
+		delete(s.wanted, bridge)
+		s.segments.Amend(nil, []string{bridge})
+	}
+	return passed
+}
+
+// checkHandover has the device with a VNI removed, if another segment holds that.
+func (s *Set) checkHandover(vni int) {
+	if bridge, exists := s.vnis[vni]; exists && s.claims.passed(vni, bridge) {
+		s.trigger(s.handovers)
+	}
+}
+
+// record notes what the kernel has of a segment.
+func (s *Set) record(bridge string, have present) {
+	s.forget(bridge)
+	s.present[bridge] = have
+	if have.device != 0 {
+		s.vnis[have.vni] = bridge
+		s.checkHandover(have.vni)
+	}
+}
+
+func (s *Set) forget(bridge string) {
+	if vni := s.present[bridge].vni; s.vnis[vni] == bridge {
+		delete(s.vnis, vni)
+	}
+	delete(s.present, bridge)
+}

@@ -1,0 +1,209 @@
+package segments
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"net/netip"
+	"slices"
+	"strings"
+	"sync"
+
+	"github.com/cnikit/cnikit/internal/kernel/nl"
+	"github.com/cnikit/cnikit/internal/segment"
+	"github.com/cnikit/cnikit/overlay/internal/hostnet"
+	"github.com/cnikit/cnikit/reconcile"
+)
+
+// aliasPrefix begins the alias of each bridge and VXLAN device. The segment's quoted name follows.
+const aliasPrefix = "cnikit segment "
+
+// kernel is the shared part of the stores.
+type kernel struct {
+	set    *Set
+	names  segment.Links
+	dialer hostnet.Dialer
+
+	// mu is held during each read or write, so that an event is never compared with a half-made segment. It is taken
+	// before the set's lock, and guards the rest.
+	mu       sync.Mutex
+	underlay underlay        // The last observation has used it.
+	owned    map[int]string  // It has the key of each bridge and VXLAN device by link index; see keyOf.
+	awaited  map[string]bool // Ports wait for these bridges.
+}
+
+func newKernel(s *Set, network string) *kernel {
+	return &kernel{set: s, names: segment.Of(network), owned: map[int]string{}, awaited: map[string]bool{}}
+}
+
+// do calls fn with the connection, and with k.mu held.
+func (k *kernel) do(fn func(*hostnet.Conn) error) error {
+	conn, err := k.dialer.Connect("")
+	if err != nil {
+		return err
+	}
+
+	k.mu.Lock()
+	defer k.mu.Unlock()
+	return fn(conn)
+}
+
+// reading adapts a function that reads the kernel to a store.
+func reading[K comparable, V any](k *kernel,
+	read func(*hostnet.Conn) (map[K]V, error),
+) func(context.Context) (map[K]V, error) {
+	return func(context.Context) (seen map[K]V, err error) {
+		err = k.do(func(conn *hostnet.Conn) error {
+			seen, err = read(conn)
+			return err
+		})
+		return seen, hostnet.Partial(err)
+	}
+}
+
+// writing adapts a function that writes one key to a store.
+func writing[K comparable, V any](k *kernel,
+	write func(*hostnet.Conn, reconcile.Write[K, V]) error,
+) func(context.Context, []reconcile.Write[K, V]) error {
+	return func(ctx context.Context, writes []reconcile.Write[K, V]) error {
+		for i, w := range writes {
+			if writes[i].Err = ctx.Err(); writes[i].Err == nil {
+				writes[i].Err = k.do(func(conn *hostnet.Conn) error { return write(conn, w) })
+			}
+		}
+		return nil
+	}
+}
+
+func (k *kernel) close() { k.dialer.Close() }
+
+// keyOf returns the key of one of the network's bridges or VXLAN devices, and "" for any other link. The key is the
+// name of the segment's bridge. A link that was renamed has its own name as the key, which no segment wants.
+//
+// Our links have a name, a group and an alias. Two of them suffice, because another program may have changed one, and
+// the kernel ignores an alias in the request that creates a link.
+func (k *kernel) keyOf(l nl.SwitchLink) string {
+	bridge := k.names.BridgeFor(l.Name)
+	named := bridge != "" && (l.Kind == "bridge") == (l.Name == bridge)
+	grouped := l.Group == k.names.Group()
+	marked := strings.HasPrefix(l.Alias, aliasPrefix)
+
+	switch {
+	case l.Kind != "bridge" && l.Kind != "vxlan":
+	case named && (grouped || marked):
+		return bridge
+	case grouped && marked:
+		return l.Name + " (renamed)"
+	}
+	return ""
+}
+
+// An underlay has what all segments take from the link to the other nodes.
+type underlay struct {
+	local netip.Addr
+	mtu   int // It is the MTU of the segments.
+}
+
+// readUnderlay returns the current underlay. While no link has the node's address, the MTU stays as it was.
+func (k *kernel) readUnderlay(conn *hostnet.Conn) (u underlay, _ error) {
+	k.set.locked(func() { u.local = k.set.nodes.self })
+	if !u.local.IsValid() {
+		return u, nil
+	}
+
+	link, err := hostnet.FindUnderlay(conn, u.local, 0)
+	switch {
+	case err != nil:
+		return u, err
+	case link.Index == 0 && k.underlay.mtu != 0:
+		return underlay{u.local, k.underlay.mtu}, nil
+	case link.Index == 0:
+		return u, hostnet.NoUnderlay(u.local).Finding()
+	}
+
+	link, err = hostnet.LikelyUplink(conn, link, u.local)
+	u.mtu = hostnet.LesserMTU(hostnet.InnerMTU(link.UsableMTU, hostnet.VXLANOverhead(u.local)), k.set.maxMTU)
+	return u, err
+}
+
+// watch triggers the targets that another program may have changed, until ctx ends. Our own writes, learned MAC
+// addresses and pods that come and go trigger nothing.
+func (k *kernel) watch(ctx context.Context) error {
+	conn, err := k.dialer.Connect("")
+	if err != nil {
+		return fmt.Errorf("watch segments: %w", err)
+	}
+	subscription, err := conn.Events(ctx, nl.LinkEvent, nl.AddrEvent, nl.NeighEvent)
+	if err != nil {
+		return fmt.Errorf("watch segments: %w", err)
+	}
+	defer func() { _ = subscription.Close() }()
+
+	events := []nl.Event{{Kind: nl.Overflow}} // Anything may have changed before we subscribed.
+	for err == nil {
+		if k.do(func(conn *hostnet.Conn) error { return k.handle(conn, events) }) != nil {
+			k.set.trigger(k.set.handovers, k.set.segments, k.set.ports)
+		}
+		events, err = subscription.Receive(ctx)
+	}
+
+	if ctx.Err() != nil {
+		return nil
+	}
+	return fmt.Errorf("watch segments: %w", err)
+}
+
+// handle triggers the targets that some events concern. After an error, they may concern any target.
+func (k *kernel) handle(conn *hostnet.Conn, events []nl.Event) error {
+	links := map[int]bool{}
+	for _, e := range events {
+		switch {
+		case e.Kind == nl.Overflow:
+			return errors.New("events were lost")
+		case e.Kind == nl.LinkEvent:
+			links[e.Link] = true
+		case e.Floods && k.owned[e.Link] != "":
+			k.set.trigger(k.set.segments)
+		}
+	}
+
+	for index := range links {
+		if err := k.handleLink(conn, index); err != nil {
+			return err
+		}
+	}
+
+	if !slices.ContainsFunc(events, func(e nl.Event) bool { return e.Kind != nl.NeighEvent }) {
+		return nil
+	}
+	u, err := k.readUnderlay(conn)
+	if u != k.underlay {
+		k.set.trigger(k.set.segments)
+	}
+	return err
+}
+
+// handleLink reads a link that has changed, and triggers the target that has to repair it.
+func (k *kernel) handleLink(conn *hostnet.Conn, index int) error {
+	l, err := conn.SwitchLink(index, "")
+	if err != nil {
+		return err
+	}
+
+	key := k.keyOf(l)
+	var have present
+	k.set.locked(func() { have = k.set.present[key] })
+
+	switch {
+	case key != k.owned[index]:
+		k.set.trigger(k.set.handovers, k.set.segments)
+	case key != "" && len(k.repairs(conn, l, have, k.underlay)) > 0, key == "" && l.Port == k.set.port:
+		k.set.trigger(k.set.segments)
+	}
+
+	_, repairs, err := k.portRepairs(conn, l)
+	if len(repairs) > 0 {
+		k.set.trigger(k.set.ports)
+	}
+	return err
+}
