@@ -34,7 +34,11 @@ func (t *Table[K, V]) recordOutcome(ctx context.Context, r *round, c change[K, V
 		w.needsObserve = true // interrupted by the end of Run, not failed
 		return false
 	}
-	if err == nil {
+	switch {
+	case err != nil:
+	case c.op == Remove:
+		w.uncountedDeletes++
+	default:
 		w.writes.Add(1)
 	}
 

@@ -2,9 +2,63 @@ package reconcile
 
 import (
 	"cmp"
+	"context"
 	"slices"
 	"time"
 )
+
+// runDeletes is the table's part in the second half of a round.
+func (t *Table[K, V]) runDeletes(ctx context.Context, r *round) {
+	w := &t.work
+	deletes, wasQueued := w.pendingDeletes, w.queued
+	w.pendingDeletes, w.queued = nil, false
+
+	switch phase := t.opts.Phase; {
+	case r.deletesBlocked(phase):
+		t.postponeDeletes(r, deletes)
+	case r.paused || (r.deletingPhase != nil && phase < *r.deletingPhase):
+		w.queued = true
+		t.postponeDeletes(r, deletes)
+	default:
+		t.writeDeletes(ctx, r, deletes)
+	}
+
+	if !w.queued {
+		w.writes.Add(w.uncountedDeletes)
+		w.uncountedDeletes = 0
+	}
+	if len(deletes) > 0 || w.queued != wasQueued {
+		t.publish()
+	}
+
+	held := len(w.held)
+	if !w.queued {
+		held += len(w.postponed)
+	}
+	r.Held += held
+	if held > 0 || t.deleteFailed() {
+		r.blockDeletes(t.opts.Phase)
+	}
+}
+
+// writeDeletes deletes keys for one turn, and postpones the rest. Unlike creates, these need no backlog, so the table's
+// own creates and changes do not wait for them.
+func (t *Table[K, V]) writeDeletes(ctx context.Context, r *round, deletes []change[K, V]) {
+	w := &t.work
+	rest := t.write(ctx, r, t.untriedFirst(deletes), time.Now().Add(maxTurn))
+	if ctx.Err() != nil {
+		w.needsObserve = w.needsObserve || len(rest) > 0
+		return
+	}
+
+	// A failing key keeps its retry, and with it the limit on how long lower phases wait for it.
+	rest = slices.DeleteFunc(rest, func(c change[K, V]) bool { return w.failing[c.key] != nil })
+	if len(rest) > 0 {
+		w.queued = true
+		t.postponeDeletes(r, rest)
+		r.deletingPhase = &t.opts.Phase
+	}
+}
 
 // guardDeletes returns the deletes that may go ahead. If there are surprisingly many (see [Options].MaxDeleteShare), it
 // holds them until a full observation confirms them at least HoldFor later. That gives a source that lost its data
@@ -81,12 +135,12 @@ func (r *round) deletesBlocked(phase int) bool {
 	return r.blockingPhase != nil && phase < *r.blockingPhase
 }
 
-// postponeDeletes leaves this round's deletes for a later one. It needs no timer, because the blocking target's retry
-// or second observation starts the next round.
-func (t *Table[K, V]) postponeDeletes(r *round) {
+// postponeDeletes leaves deletes for a later round. It needs no timer, because the blocking target's retry, second
+// observation or next turn starts that round.
+func (t *Table[K, V]) postponeDeletes(r *round, deletes []change[K, V]) {
 	w := &t.work
 	before := len(w.postponed)
-	for _, c := range w.pendingDeletes {
+	for _, c := range deletes {
 		if _, wanted := t.desiredValue(c.key); wanted {
 			continue
 		}
@@ -97,7 +151,7 @@ func (t *Table[K, V]) postponeDeletes(r *round) {
 		t.forgetAttempt(c.key) // it waits for its turn, not for a retry
 	}
 
-	if len(w.postponed) > before {
+	if len(w.postponed) > before && !w.queued {
 		r.opts.Log.Debug("deletes wait for higher phases", "target", t.name, "deletes", len(w.postponed))
 	}
 }

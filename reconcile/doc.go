@@ -29,6 +29,20 @@
 // They also wait for a failed delete, until a retry succeeds or the delete has failed five times in a row:
 // a key that always fails must not block all lower phases. Creates and changes never wait for deletes.
 //
+// # Slow tables
+//
+// A table writes for a quarter of a second in a round, and continues in the next one, which follows at once. One call
+// of a store is never interrupted. While a table has creates or changes left, the order holds as far as it can:
+//
+//   - Earlier tables repair, create and change keys as usual. So does a later table that has converged before, but
+//     it leaves out the keys that were changed in the same round as the slow table: they may depend on its keys.
+//   - A later table that has never converged waits, and so does each table that names the slow one in After. Use After
+//     if a key may depend on one that was set some time before it.
+//   - All deletes wait. The slow table takes its own new changes and triggers when it has finished.
+//
+// Slow deletes delay only the deletes of lower phases. Deletes that wait for a slow table do not count as held, but
+// [Engine.Wait] includes them.
+//
 // # Guarantees
 //
 //   - The engine writes only differences.

@@ -32,6 +32,8 @@ type Engine struct {
 	resyncAt     time.Time // zero means never
 	lastRoundEnd time.Time // when the last round ended
 	rounds       uint64
+	unfinished   bool      // A slow table has work left from the last round.
+	pausedSince  time.Time // Each round since then has left a backlog; zero means that the last one has not.
 
 	mu        sync.Mutex
 	last      Round
@@ -85,6 +87,13 @@ func (e *Engine) Run(ctx context.Context) error {
 
 // wait blocks until the next round is due, and reports whether it is a resync.
 func (e *Engine) wait(ctx context.Context) (resync bool) {
+	if !e.unfinished {
+		e.awaitWork(ctx)
+	}
+	return !e.resyncAt.IsZero() && !time.Now().Before(e.resyncAt)
+}
+
+func (e *Engine) awaitWork(ctx context.Context) {
 	var timer <-chan time.Time
 	if due := e.due(); !due.IsZero() {
 		timer = time.After(time.Until(due))
@@ -96,7 +105,6 @@ func (e *Engine) wait(ctx context.Context) (resync bool) {
 	case <-e.woken:
 		e.coalesceChanges(ctx)
 	}
-	return !e.resyncAt.IsZero() && !time.Now().Before(e.resyncAt)
 }
 
 // coalesceChanges waits briefly for more changes, so that they share a round.
@@ -153,6 +161,7 @@ func (e *Engine) round(ctx context.Context, resync bool) {
 // runTargets applies changes in ascending phase, and then deletes in descending phase.
 func (e *Engine) runTargets(ctx context.Context, resync bool) *round {
 	r := newRound(e.opts, resync)
+	r.overdue = !e.pausedSince.IsZero() && time.Since(e.pausedSince) > maxTakingTurns
 	for _, t := range e.targets {
 		if ctx.Err() != nil {
 			return r
@@ -165,6 +174,15 @@ func (e *Engine) runTargets(ctx context.Context, resync bool) *round {
 	}
 	for _, t := range slices.Backward(e.targets) {
 		t.runDeletes(ctx, r)
+	}
+
+	// A table that has just finished its backlog has yet to take the changes and triggers that came meanwhile.
+	wasPaused := !e.pausedSince.IsZero()
+	e.unfinished = r.paused || wasPaused || r.deletingPhase != nil
+	if r.paused {
+		e.pausedSince = earlier(e.pausedSince, r.Started)
+	} else {
+		e.pausedSince = time.Time{}
 	}
 
 	if resync && e.opts.Resync > 0 {

@@ -152,6 +152,46 @@ func TestModel(t *testing.T) {
 	}
 }
 
+// Without a resync or a last trigger, a change or a wake-up that is lost between two turns stays lost.
+func TestModelOfSlowTables(t *testing.T) {
+	for seed := range uint64(40) {
+		synctest.Test(t, func(t *testing.T) {
+			random := rand.New(rand.NewPCG(seed, 0))
+			var worlds []*world
+			var targets []reconcile.Target
+			for i := range 4 {
+				o := opts{Phase: i / 2}
+				if i > 0 && random.IntN(3) == 0 {
+					o.After = []reconcile.Target{targets[random.IntN(i)]}
+				}
+
+				w := &world{Rand: random, want: vals{}}
+				write := time.Duration(random.IntN(3)) * slowWrite
+				w.fake, w.tbl = new(callLog).table(fmt.Sprint("table", i), write, nil, o)
+				worlds, targets = append(worlds, w), append(targets, w.tbl)
+			}
+
+			r := start(t, quiet, targets...)
+			for range 100 {
+				w := worlds[random.IntN(len(worlds))]
+				for range random.IntN(15) {
+					w.change()
+				}
+				if random.IntN(3) == 0 {
+					w.drift()
+					r.Trigger(w.tbl)
+				}
+				pass(time.Duration(random.IntN(700)) * time.Millisecond)
+			}
+
+			require.NoError(t, r.Wait(t.Context()), "seed %d", seed)
+			for _, w := range worlds {
+				require.Equal(t, w.want, w.Vals(), "seed %d", seed)
+			}
+		})
+	}
+}
+
 func merge(a, b vals) vals {
 	m := maps.Clone(a)
 	maps.Copy(m, b)

@@ -47,7 +47,7 @@ type TargetStatus struct {
 type progress struct {
 	TargetStatus
 
-	deleting bool // the current round has yet to make its deletes
+	deleting bool // deletes have passed the guard, and are not made yet
 
 	// The first of each pair is the current count. The second is its value when the last observation began; for the
 	// triggers, only a complete observation counts.
@@ -140,20 +140,22 @@ func (t *Table[K, V]) publish() {
 	for key := range w.held {
 		s.Held = append(s.Held, fmt.Sprint(key))
 	}
-	for key := range w.postponed {
-		s.Held = append(s.Held, fmt.Sprint(key))
+	if !w.queued {
+		for key := range w.postponed {
+			s.Held = append(s.Held, fmt.Sprint(key))
+		}
 	}
 	slices.Sort(s.Held)
 
 	t.mu.Lock()
 	defer t.mu.Unlock()
 	t.published = progress{
-		TargetStatus: s, deleting: len(w.pendingDeletes) > 0,
+		TargetStatus: s, deleting: len(w.pendingDeletes)+len(w.postponed) > 0,
 		triggersServed: w.triggersServed, dependencyWritesSeen: w.dependencyWritesSeen,
 	}
 }
 
-// A Round is the result of one pass over the targets.
+// A Round is the result of one pass over the targets. A slow table spreads its writes over several rounds.
 type Round struct {
 	Number  uint64        `json:"number"` // from 1
 	Started time.Time     `json:"started"`
@@ -208,6 +210,12 @@ type round struct {
 	active        bool           // a desired value changed, a store was called, or deletes were held
 	warned        map[string]int // failures to log, by target
 	blockingPhase *int           // deletes of lower phases have to wait; nil: none
+
+	// These concern slow tables. The next round follows at once if one has work left.
+	paused        bool // A table has a backlog.
+	changesLeft   bool // Because of that, changes that are new in this round are not written.
+	deletingPhase *int // A table of this phase has deletes left; nil means none.
+	overdue       bool // Each round has had a backlog for longer than maxTakingTurns.
 }
 
 func newRound(o Options, resync bool) *round {

@@ -18,21 +18,24 @@ type Write[K comparable, V any] struct {
 // batchSize is the maximum number of writes in a batch. They share one timeout.
 const batchSize = 1024
 
-// write carries out changes, and reports false if ctx ended first.
-func (t *Table[K, V]) write(ctx context.Context, r *round, changes []change[K, V]) bool {
+// write carries out changes until ctx ends or the time end has passed; a zero end never does. It returns the changes
+// that it has not begun.
+func (t *Table[K, V]) write(ctx context.Context, r *round, changes []change[K, V], end time.Time) []change[K, V] {
 	size, do := batchSize, t.opts.Batch
 	if do == nil {
 		size, do = 1, t.writeOne
 	}
 
 	writes := make([]Write[K, V], 0, min(size, len(changes)))
-	for batch := range slices.Chunk(changes, size) {
+	for len(changes) > 0 {
 		if ctx.Err() != nil {
 			t.work.needsObserve = true
-			return false
+			break
 		}
 
-		batch = t.keepOutstanding(r, batch)
+		n := min(size, len(changes))
+		batch := t.keepOutstanding(r, changes[:n])
+		changes = changes[n:]
 		if len(batch) == 0 {
 			continue
 		}
@@ -52,8 +55,12 @@ func (t *Table[K, V]) write(ctx context.Context, r *round, changes []change[K, V
 				t.rememberWrite(r, w)
 			}
 		}
+
+		if !end.IsZero() && now.After(end) {
+			break
+		}
 	}
-	return true
+	return changes
 }
 
 // keepOutstanding returns the changes that are still wanted and do not wait for a back-off, with their current desired
