@@ -264,3 +264,27 @@ func TestSilentNodesKeepTheFormerParametersForTheGrace(t *testing.T) {
 		require.Equal(t, []int{0, 0, 7, 0}, ports(3, 0), "on a node that was off during the change")
 	})
 }
+
+func TestSkippedPodCIDRsAreNeitherMissedNorRestored(t *testing.T) {
+	withCache(t, func(t *testing.T, c *cached) {
+		c.policy.SkipPodCIDRs = true
+		requireWhole := func(top overlay.Topology) {
+			require.NotNil(t, top.Self)
+			require.Len(t, top.Peers, len(good())-1)
+			for _, p := range append(top.Peers, *top.Self) {
+				require.Empty(t, p.PodCIDRs)
+			}
+		}
+		requireWhole(c.run())
+
+		nodes := good()
+		for i := range nodes {
+			nodes[i].PodCIDRs = nil
+		}
+		top := c.run(list(nodes...))
+		requireWhole(top)
+		require.Empty(t, top.Problems, "losing them is no gap")
+
+		requireWhole(c.run())
+	})
+}

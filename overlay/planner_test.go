@@ -75,7 +75,7 @@ func anyStep(r *rand.Rand, tr *Tracker) {
 	case 2:
 		tr.SetPolicy(Policy{
 			DirectOnLink: true, Address: &AddressPolicy{Family: Family(r.IntN(4)), Within: prefix("192.0.0.0/16")[:r.IntN(5)/4]},
-			Roaming: r.IntN(2) == 0,
+			Roaming: r.IntN(2) == 0, SkipPodCIDRs: r.IntN(3) == 0,
 		})
 	case 3, 4:
 		tr.Amend(anyNodes(r, 4), []string{n.Name})

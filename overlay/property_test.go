@@ -98,6 +98,30 @@ func TestPlanProperties(t *testing.T) {
 	}
 }
 
+// The peers must be those of nodes whose Pod CIDRs conflict with nothing.
+func TestSkippedPodCIDRsHaveNoEffect(t *testing.T) {
+	local := Local{NodeName: "n1", HostRoutes: []netip.Prefix{netip.MustParsePrefix("10.0.0.0/8")}}
+	for seed := range uint64(testenv.Scale(t, 100)) {
+		nodes := anyNodes(rand.New(rand.NewPCG(seed, 2)), 30)
+		for i := range nodes { // Otherwise the Pod CIDRs would decide which of two equally old twins wins.
+			nodes[i].Created = time.Unix(int64(i), 0)
+		}
+		got := planInput{local: local, policy: Policy{SkipPodCIDRs: true}}.plan(nodes, fewMACs, nil)
+
+		for i := range nodes {
+			nodes[i].PodCIDRs = []string{fmt.Sprintf("100.64.%d.0/24", i)}
+		}
+		want := planInput{local: local}.plan(nodes, fewMACs, nil)
+		for i := range want.Peers {
+			want.Peers[i].PodCIDRs = nil
+		}
+		if want.Self != nil {
+			want.Self.PodCIDRs = nil
+		}
+		require.Equal(t, want, got, "seed %d", seed)
+	}
+}
+
 // requireSound checks that the topology has no conflicts.
 func requireSound(t *testing.T, top Topology, local Local) {
 	t.Helper()
