@@ -11,6 +11,7 @@ import (
 
 	"github.com/cnikit/cnikit/cni/bridge"
 	"github.com/cnikit/cnikit/cni/netif"
+	"github.com/cnikit/cnikit/internal/segment"
 	"github.com/cnikit/cnikit/internal/wait"
 	"github.com/cnikit/cnikit/overlay/agent/internal/host"
 )
@@ -26,14 +27,16 @@ func (r removal) obstacles() error {
 }
 
 // podsLeft returns an error if the host still has pod interfaces of the network: links with its alias or in its
-// records, and unless it is replaced, ports of its bridge and other links with a route to an IP in its subnets.
+// records, ports of its segments, and unless it is replaced, ports of its bridge and other links with a route to an IP
+// in its subnets.
 func (r removal) podsLeft(links []netif.Link) error {
 	own, _ := host.Named(links, r.bridge)
+	isOnSegment := segmentPorts(r.Files.Network, links)
 	var left []string
 	for _, link := range links {
 		_, marked := host.Owner(r.Files.Network, link)
 		isPort := !r.replaced && own.Kind == "bridge" && link.Master == own.Index
-		if marked || isPort || slices.Contains(r.recorded, link.Name) {
+		if marked || isPort || isOnSegment(link) || slices.Contains(r.recorded, link.Name) {
 			left = append(left, link.Name)
 		}
 	}
@@ -47,6 +50,22 @@ func (r removal) podsLeft(links []netif.Link) error {
 	examples := strings.Join(left[:min(len(left), 3)], ", ")
 	return fmt.Errorf("%d pod interfaces of network %q are still attached, such as %s; delete the pods and try again, "+
 		"but first stop any DaemonSet that would recreate them", len(left), r.Files.Network, examples)
+}
+
+// segmentPorts returns a function that reports whether a link leads from a network's segments to a pod or a VM. Its
+// alias would name the tenant's network. It has the segments' group even after its bridge was deleted, unless another
+// program has attached it.
+func segmentPorts(network string, links []netif.Link) func(netif.Link) bool {
+	group := segment.Of(network).Group()
+	inGroup := map[int]bool{}
+	for _, link := range links {
+		inGroup[link.Index] = link.Group == group
+	}
+
+	return func(link netif.Link) bool {
+		isAgents := link.Kind == "bridge" || link.Kind == "vxlan"
+		return !isAgents && (inGroup[link.Index] || inGroup[link.Master])
+	}
 }
 
 // foreignBridge returns an error if our plugin did not create the bridge.

@@ -8,8 +8,6 @@ import (
 	"path/filepath"
 
 	"github.com/cnikit/cnikit/overlay"
-	"github.com/cnikit/cnikit/overlay/agent/internal/host"
-	"github.com/cnikit/cnikit/overlay/agent/internal/web"
 )
 
 // removeSecondary uninstalls a secondary agent. It has no conflist to take away, but its plugins attach no pod once its
@@ -21,7 +19,7 @@ func (r removal) removeSecondary(ctx context.Context) error {
 	defer r.printRemoved(r.inventory())
 
 	err := errors.Join(r.RemoveFeatures(ctx, ""), r.removeBackend(ctx))
-	err = errors.Join(err, r.removeRemoteDir(), host.RemoveFile(ctx, r.Files.StatusFile), web.RemoveDeadSocket(r.Socket))
+	err = errors.Join(err, r.removeRemoteDir(), r.removeStatus(ctx))
 	if r.CacheFile != "" {
 		err = errors.Join(err, overlay.RemoveCache(r.CacheFile))
 	}

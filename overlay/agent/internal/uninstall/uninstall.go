@@ -21,6 +21,8 @@ import (
 	"github.com/cnikit/cnikit/cni/remote"
 	"github.com/cnikit/cnikit/cni/repair"
 	"github.com/cnikit/cnikit/cni/rules"
+	"github.com/cnikit/cnikit/internal/disk"
+	"github.com/cnikit/cnikit/internal/names"
 	"github.com/cnikit/cnikit/internal/wait"
 	"github.com/cnikit/cnikit/overlay"
 	"github.com/cnikit/cnikit/overlay/agent/internal/conflist"
@@ -107,7 +109,7 @@ func (r removal) remove(ctx context.Context) error {
 
 	err = r.removeBackend(ctx)
 	bridgeErr := r.removeBridge(ctx)
-	err = errors.Join(err, bridgeErr, host.RemoveFile(ctx, r.Files.StatusFile), web.RemoveDeadSocket(r.Socket))
+	err = errors.Join(err, bridgeErr, r.removeStatus(ctx))
 	if late := r.latePods(ctx); late != nil {
 		return errors.Join(err, late, r.Files.PutBack())
 	}
@@ -142,7 +144,7 @@ func (r removal) handBack(ctx context.Context) error {
 	}
 
 	err := errors.Join(r.Flannel.HandBack(ctx), r.removeBackend(ctx), r.removeRepairs(ctx),
-		host.RemoveFile(ctx, r.Files.StatusFile), web.RemoveDeadSocket(r.Socket), r.removeState(ctx))
+		r.removeStatus(ctx), r.removeState(ctx))
 	links, listErr := host.Links()
 	if err := errors.Join(err, listErr); err != nil {
 		return err
@@ -157,6 +159,15 @@ func (r removal) handBack(ctx context.Context) error {
 		return err
 	}
 	return r.Files.RemoveExecutables(ctx)
+}
+
+// removeStatus removes the status file, and what the agent keeps beside it.
+func (r removal) removeStatus(ctx context.Context) error {
+	err := errors.Join(host.RemoveFile(ctx, r.Files.StatusFile), web.RemoveDeadSocket(r.Socket))
+	if r.Files.StatusFile != "" {
+		err = errors.Join(err, disk.Remove(names.SocketLink(r.Files.StatusFile)))
+	}
+	return err
 }
 
 // removeState removes the state of the features, the agent's files and the conflist.
@@ -291,10 +302,10 @@ func (r removal) inventory() []string {
 	file("status file", r.Files.StatusFile)
 	file("stored topology", r.CacheFile)
 
-	names, _ := os.ReadDir(r.Files.BinDir) // after an error, the list lacks the plugins
-	for _, name := range names {
-		if !strings.HasPrefix(name.Name(), ".") { // a hidden file is a record, not a plugin
-			file("plugin", filepath.Join(r.Files.BinDir, name.Name()))
+	entries, _ := os.ReadDir(r.Files.BinDir) // after an error, the list lacks the plugins
+	for _, entry := range entries {
+		if !strings.HasPrefix(entry.Name(), ".") { // a hidden file is a record, not a plugin
+			file("plugin", filepath.Join(r.Files.BinDir, entry.Name()))
 		}
 	}
 	return found
