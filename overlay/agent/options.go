@@ -159,6 +159,10 @@ func (o *options) configure(ctx context.Context, f *cli.Flags, checks ...func() 
 	o.gc.BinDir = o.Executables.Dir
 	o.gc.DataDir = o.DataDir
 	o.gc.Sandboxes = o.Sandboxes
+	if o.Secondary {
+		o.gc.Owns = func(plugin string) bool { return o.Plugins[plugin] != nil }
+		o.gc.DataDir = conflist.RemoteDir(o.DataDir, o.Network) // The pod network's uninstaller removes the usual one.
+	}
 
 	return firstError(checks...)
 }

@@ -34,6 +34,10 @@ type Settings struct {
 	// Sandboxes returns the pods of the runtime, with true for the running ones; nil: the result cache is the list.
 	Sandboxes func(context.Context) (map[string]bool, error)
 
+	// Owns reports whether a plugin is the program's. Only a secondary agent sets it. Its tenants choose the names of
+	// their networks, so it goes only by the cached results of these plugins, and never by a name's leases or links.
+	Owns func(plugin string) bool
+
 	Every, CheckEvery, Grace time.Duration
 	Caches, Networks         string // comma-separated
 
@@ -75,7 +79,7 @@ func (s Settings) Print(ctx context.Context, to io.Writer) error {
 	collector.byLinks = s.DryRun || !s.Exclusive
 
 	all := s.sweep(ctx, func(ctx context.Context, list *chain.List, note func(result, text string)) error {
-		for _, kind := range unreadIPAM(list) {
+		for _, kind := range s.unreadIPAM(list) {
 			note(resultSkipped, "the leases of "+kind+", because it is not known to keep any in host-local's format")
 		}
 		return collector.collect(ctx, list, note)
@@ -126,7 +130,12 @@ type visit func(ctx context.Context, list *chain.List, note func(result, text st
 
 // sweep visits all networks, also after an error.
 func (s Settings) sweep(ctx context.Context, do visit) (all []outcome) {
-	for _, network := range text.List(cmp.Or(s.Networks, s.Network)) {
+	networks, err := s.networks()
+	if err != nil {
+		return []outcome{{s.Network, resultFailed, err.Error()}}
+	}
+
+	for _, network := range networks {
 		note := func(result, text string) { all = append(all, outcome{network, result, text}) }
 		list, err := s.loadNetwork(network)
 		if err == nil {
@@ -139,11 +148,44 @@ func (s Settings) sweep(ctx context.Context, do visit) (all []outcome) {
 	return all
 }
 
+// networks returns the names of the networks to visit.
+func (s Settings) networks() (names []string, _ error) {
+	if s.Owns == nil {
+		return text.List(cmp.Or(s.Networks, s.Network)), nil
+	}
+	if s.lacksCache() {
+		return nil, s.missingCache()
+	}
+
+	entries, err := s.cached()
+	for _, c := range entries {
+		names = append(names, c.Network)
+	}
+	slices.Sort(names)
+	return slices.Compact(names), err
+}
+
+// cached returns the cached results, for a secondary agent only those of its own plugins.
+func (s Settings) cached() ([]chain.Cached, error) {
+	entries, err := s.runner().Cached(nil)
+	isForeign := func(c chain.Cached) bool {
+		list, err := chain.Parse(c.Config)
+		return err != nil || !s.Owns(keysOf(list)[0].Type)
+	}
+	if s.Owns != nil {
+		entries = slices.DeleteFunc(entries, isForeign)
+	}
+	return entries, err
+}
+
 // loadNetwork returns a network's conflist. It falls back on the result cache, because Multus networks have no files.
-func (s Settings) loadNetwork(name string) (*chain.List, error) {
-	list, err := chain.LoadNetwork(s.ConfDir, name)
+func (s Settings) loadNetwork(name string) (list *chain.List, err error) {
+	err = chain.ErrNetworkNotFound
+	if s.Owns == nil {
+		list, err = chain.LoadNetwork(s.ConfDir, name)
+	}
 	if errors.Is(err, chain.ErrNetworkNotFound) {
-		entries, _ := s.runner().Cached(nil) // the first error is the better one
+		entries, _ := s.cached() // the first error is the better one
 		hasConfig := func(c chain.Cached) bool { return c.Network == name && len(c.Config) > 0 }
 		if i := slices.IndexFunc(entries, hasConfig); i >= 0 {
 			return chain.Parse(entries[i].Config)
