@@ -136,7 +136,7 @@ has not reached its sources yet, or some new pods cannot start.`,
 				v.Silent = true
 				err = fmt.Errorf("%w; the output is its last report", err)
 			} else if !v.Ready {
-				err = cli.Findings("the node is not ready")
+				err = cli.Findings("the network is not ready on this node")
 			}
 
 			if brief {

@@ -24,7 +24,7 @@ func (o *options) adaptToRole(p *cli.Program) {
 		p.Commands[i].Flags = func(f *cli.Flags) {
 			f.Omitted = primaryFlags(c.Name)
 			c.Flags(f)
-			f.Reword(podsTitle, "Networks", secondaryUsage())
+			f.Reword(secondaryUsage())
 		}
 	}
 }
@@ -42,15 +42,17 @@ func primaryFlags(command string) []string {
 	return names
 }
 
-// secondaryUsage returns the help of the flags that mean something else in a secondary agent.
+// secondaryUsage returns the help of the flags and their groups that mean something else in a secondary agent.
 func secondaryUsage() map[string]string {
 	return map[string]string{
+		podsTitle:        "Networks",
+		firewallTitle:    "Firewall",
 		"data-dir":       "`directory` of the stored topology and the plugins' socket",
 		"mtu":            "upper limit for the MTU of the networks, in `bytes` (default: derived from the underlay)",
 		"accept-forward": "accept the traffic within each segment in FORWARD chains whose policy is drop",
 		"hold-deletes":   "if most nodes or networks disappear at once, keep their state for this `duration`",
 		"replace":        "replace files of other programs",
-		"status-file":    "`file` under /run that reports the agent's readiness; empty: none",
+		"status-file":    "the agent's status `file`, under /run",
 	}
 }
 
@@ -82,7 +84,8 @@ network, note may matter. It changes nothing, though the kernel may load modules
 		"gc": {Text: `
 Runs DEL for each cached result of this program's plugins whose pod the runtime does not list. It
 needs that list, as from -cri-socket. It keeps attachments that are younger than -gc-grace or
-still have a network namespace, and never touches those of other plugins.` + inheritedFlags},
+still have a network namespace, and deletes nothing in a network of which the runtime lists no pod.
+It never touches the attachments of other plugins.` + inheritedFlags},
 		"ready": {About: "exit with 0 if the agent is ready, for probes"},
 	}
 }

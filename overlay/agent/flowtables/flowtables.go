@@ -13,6 +13,7 @@ package flowtables
 
 import (
 	"context"
+	"errors"
 	"flag"
 	"fmt"
 	"log/slog"
@@ -47,6 +48,12 @@ func Feature(o Options) agent.Feature {
 			f.BoolVar(&on, "flowtable", on, "let busy pod-to-pod connections skip most of the network stack, if the "+
 				"kernel has flowtables; host rules then see only some of their packets")
 		}),
+		Configure: func(c *agent.Config) error {
+			if on && c.Secondary {
+				return errors.New("-flowtable: only the cluster's pod network can have one; remove the feature from the program")
+			}
+			return nil
+		},
 		Start: func(n *agent.Node) (agent.Hooks, error) {
 			off := agent.Hooks{Run: func(ctx context.Context) error { return remove(ctx, n.Config()) }}
 			switch {

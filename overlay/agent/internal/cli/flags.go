@@ -151,15 +151,13 @@ func (f *Flags) ProgramGroup(title string, define func(*flag.FlagSet)) {
 	}
 }
 
-// Reword changes the title of a group in the help, and the usage of some flags, by name.
-func (f *Flags) Reword(title, newTitle string, usage map[string]string) {
+// Reword replaces texts of the help. The keys are the titles of groups, and the names of the SDK's flags.
+func (f *Flags) Reword(texts map[string]string) {
 	for i, g := range f.groups {
-		if g.title == title {
-			f.groups[i].title = newTitle
-		}
+		f.groups[i].title = cmp.Or(texts[g.title], g.title)
 		g.flags.VisitAll(func(one *flag.Flag) {
 			if !f.Replaced(one.Name) {
-				one.Usage = cmp.Or(usage[one.Name], one.Usage)
+				one.Usage = cmp.Or(texts[one.Name], one.Usage)
 			}
 		})
 	}
