@@ -2,7 +2,7 @@
 // publish annotations, Events and a condition on the agent's own Node.
 //
 // The source needs the RBAC verbs get, list and watch on nodes. Start with [Cluster]; a program that has informers
-// returns them from its Connect.
+// returns them from its Connect. [Watch] reads a resource of the program's own.
 //
 // The feature adds the cleanup command, which removes the network's annotations and conditions after its agents are
 // gone. It needs a ClusterRole with list on nodes, pods and daemonsets, and patch on nodes/status and pods/status.
@@ -13,7 +13,8 @@
 // agents do not see each other's addresses, tunnels and keys, and operators must set their annotations again.
 //
 // Some things describe the Node, and so have no prefix. All networks read the same label for the site, unless
-// SiteLabel names another. A Node has one NetworkUnavailable condition, so only one network may set Condition.
+// SiteLabel names another. A Node has one NetworkUnavailable condition, so only one network may set Condition. A
+// secondary agent never does, and writes annotations only with a prefix of its own.
 package kube
 
 import (
