@@ -136,6 +136,46 @@ func TestManyBatchesDoNotStopTheOthers(t *testing.T) {
 	})
 }
 
+func TestBatchSizeLimitsCreatesButNotDeletes(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		var sizes []int
+		o := opts{BatchSize: 4, Batch: func(_ context.Context, writes []reconcile.Write[string, int]) error {
+			sizes = append(sizes, len(writes))
+			return nil
+		}}
+		_, devices := new(callLog).table("devices", 0, nil, o)
+		r := start(t, quiet, devices)
+
+		for _, desired := range []vals{many(10, 1), nil} {
+			devices.Replace(desired)
+			require.NoError(t, r.Wait(t.Context()))
+		}
+		require.Equal(t, []int{4, 4, 2, 10}, sizes)
+
+		_, devices = new(callLog).table("devices", 0, nil, opts{BatchSize: -1})
+		_, err := reconcile.New(reconcile.Options{Targets: []reconcile.Target{devices}})
+		require.ErrorContains(t, err, "BatchSize=-1: is out of range")
+	})
+}
+
+func TestANewKeyWaitsForASlowRepairOfTheSameRound(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		var j callLog
+		kernel, slow := j.table("slow", slowWrite, many(50, 1), opts{})
+		_, routes := j.table("routes", 0, nil, opts{Phase: 1})
+		r := start(t, quiet, slow, routes)
+		j.take()
+
+		for key := range many(50, 1) {
+			kernel.Remove(key)
+		}
+		r.Trigger(slow)
+		routes.Set("a", 1)
+		require.NoError(t, r.Wait(t.Context()))
+		require.Equal(t, []string{"1 slow observe", "50 slow apply", "1 routes apply"}, j.take())
+	})
+}
+
 func TestATableThatHasNeverConvergedDoesNotOvertake(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		var j callLog

@@ -1,6 +1,7 @@
 package reconcile
 
 import (
+	"cmp"
 	"context"
 	"slices"
 	"time"
@@ -24,6 +25,8 @@ func (t *Table[K, V]) write(ctx context.Context, r *round, changes []change[K, V
 	size, do := batchSize, t.opts.Batch
 	if do == nil {
 		size, do = 1, t.writeOne
+	} else if len(changes) > 0 && changes[0].op != Remove {
+		size = cmp.Or(t.opts.BatchSize, size)
 	}
 
 	writes := make([]Write[K, V], 0, min(size, len(changes)))
