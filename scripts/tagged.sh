@@ -42,7 +42,7 @@ bin/kubectl-cnikit version | grep -Fw $tag
 bin/cnikit-bridge -version | grep -Fw $tag
 bin/cnisanity -version | grep -Fw $tag
 
-for kind in plugin main-plugin network extension; do
+for kind in plugin main-plugin network secondary-network extension; do
 	bin/cnikit-init $kind example.com/my-$kind
 	requires_tag my-$kind
 	go -C my-$kind test -vet=off -short ./...

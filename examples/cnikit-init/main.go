@@ -3,7 +3,7 @@
 //
 //	go run github.com/cnikit/cnikit/examples/cnikit-init@main KIND MODULE [DIR]
 //
-// KIND is plugin, main-plugin, network or extension. MODULE is the path of the new module, such as
+// KIND is plugin, main-plugin, network, secondary-network or extension. MODULE is the path of the new module, such as
 // example.com/acme/mynet. Its last element gives the project its name, which is the default of DIR. That folder may
 // have the files of a new repository, such as a license and a README. None of them is changed.
 //
@@ -29,10 +29,11 @@ import (
 
 const usage = `usage: cnikit-init KIND MODULE [DIR]
 
-KIND    plugin       a chained CNI plugin that installs itself behind any pod network
-        main-plugin  a CNI plugin that creates the pod's interface
-        network      a pod network for Kubernetes, with its own backend and NetworkPolicy
-        extension    an eBPF hook for the pods of a running network
+KIND    plugin             a chained CNI plugin that installs itself behind any pod network
+        main-plugin        a CNI plugin that creates the pod's interface
+        network            a pod network for Kubernetes, with its own backend and NetworkPolicy
+        secondary-network  isolated layer 2 networks for Multus, beside any pod network
+        extension          an eBPF hook for the pods of a running network
 MODULE  the path of the new Go module, such as example.com/acme/mynet; its last element names the project
 DIR     a new or empty folder, or a new repository; default: the name
 `

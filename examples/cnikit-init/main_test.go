@@ -78,6 +78,11 @@ func TestProjects(t *testing.T) {
 		"main-plugin": {"Dockerfile", name + ".yaml", "rollout.sh", "10-" + name + ".conflist", "network-attachment.yaml"},
 		"network":     {"Dockerfile", name + ".yaml", "gateways/conformance_test.go", "cmd/" + name + "-plugins/main.go"},
 		"extension":   {"Dockerfile", name + ".yaml", name + "-cilium.yaml", "bpf/ports.c", "ports_sums.go", "rollout.sh"},
+
+		"secondary-network": {
+			"Dockerfile", name + ".yaml", "uninstall.yaml", "two-tenants.yaml", "plugin/plugin_linux_test.go",
+			"cmd/" + name + "-plugins/main.go",
+		},
 	} {
 		t.Run(kind, func(t *testing.T) {
 			dir := generated(t, kind, module)
@@ -94,7 +99,7 @@ func TestProjects(t *testing.T) {
 
 			t.Run("go", func(t *testing.T) {
 				testenv.Long(t) // with its own versions of the dependencies, a project shares no compiled code
-				if kind == "network" || kind == "extension" {
+				if kind != "plugin" && kind != "main-plugin" {
 					testenv.Soak(t, "rest") // these compile Kubernetes' libraries or gRPC again
 				}
 				// The kits cache programs by their path, which is never the same here. Go's own cache is still shared.
@@ -110,6 +115,7 @@ func TestProjects(t *testing.T) {
 
 func checkFile(t *testing.T, file, content string) {
 	const leftovers = `pod-sysctl|point-to-point|custom-agent|custom-backend|datapath-extension|extensions/ports|` +
+		`tenant-networks|\b9656\b|` +
 		`"routed|"cnikit\.io"|io/Addresses|run/routed|\b156\b|\b9700\b|<no value>|(name: |/)datapathextension`
 	if !slices.Contains([]string{".mod", ".sum", ".o"}, path.Ext(file)) {
 		assert.Empty(t, regexp.MustCompile(leftovers).FindAllString(file+" "+content, -1), file)
@@ -177,6 +183,18 @@ func TestNetworksDiffer(t *testing.T) {
 	assert.Len(t, marks, 100)
 }
 
+func TestASecondaryNetworkHasItsOwnPortAndTestsNoPodNetwork(t *testing.T) {
+	const module = "example.com/acme/vms"
+	p, err := newProject("secondary-network", module)
+	require.NoError(t, err)
+	files := filesIn(t, generated(t, "secondary-network", module))
+
+	assert.Equal(t, 3, strings.Count(files["vms.yaml"], fmt.Sprint(p.Port)), "the flag and both probes")
+	assert.Contains(t, files["README.md"], fmt.Sprint("port ", p.Port))
+	assert.Contains(t, files["Makefile"], "-o bin/vms-plugins ./cmd/vms-plugins")
+	assert.NotContains(t, files["Makefile"]+files["go.mod"], "kubectl-cnikit")
+}
+
 func TestBadArgumentsWriteNothing(t *testing.T) {
 	work, temp := t.TempDir(), t.TempDir()
 	t.Chdir(work)
@@ -185,7 +203,7 @@ func TestBadArgumentsWriteNothing(t *testing.T) {
 		{"", "usage:"},
 		{"plugin", "usage:"},
 		{"plugin example.com/a dir more", "usage:"},
-		{"agent example.com/a", "use plugin, main-plugin, network or extension"},
+		{"agent example.com/a", "use plugin, main-plugin, network, secondary-network or extension"},
 		{"plugin example.com/a -force", "looks like a flag"},
 		{"plugin net/http", "standard library"},
 		{"plugin ../a", "is not a module path"},

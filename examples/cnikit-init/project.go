@@ -56,10 +56,12 @@ func newProject(kind, module string) (*project, error) {
 	case "network":
 		p.example = "custom-agent"
 		p.packages = []string{"custom-backend/gateways"}
+	case "secondary-network":
+		p.example = "tenant-networks"
 	case "extension":
 		p.example = "datapath-extension"
 	default:
-		return nil, fmt.Errorf("kind %q: is unknown; use plugin, main-plugin, network or extension", kind)
+		return nil, fmt.Errorf("kind %q: is unknown; use plugin, main-plugin, network, secondary-network or extension", kind)
 	}
 
 	// The go command checks the finer rules of a path later.
@@ -87,7 +89,8 @@ func nameOf(kind, module string) string {
 
 	// These mean something else in the project's folder or in YAML.
 	taken := []string{
-		"vendor", "uninstall", "network-attachment", "y", "n", "yes", "no", "on", "off", "true", "false", "null",
+		"vendor", "uninstall", "network-attachment", "two-tenants",
+		"y", "n", "yes", "no", "on", "off", "true", "false", "null",
 	}
 	if kind != "extension" { // the other kinds put their files next to those of well-known plugins
 		taken = append(taken,
@@ -225,6 +228,8 @@ func (p *project) nameReplacer() *strings.Replacer {
 		// The example has a name and a prefix of its own, under which its nodes store leases and annotations.
 		pairs = append(pairs, `"routed"`, "name", "/run/routed", "/run/"+p.Name, `"cnikit.io"`, "name")
 		pairs = append(pairs, "cnikit.io/Addresses", p.Name+"/Addresses")
+	case "secondary-network":
+		pairs = append(pairs, "9656", strconv.Itoa(p.Port))
 	case "extension":
 		pairs = append(pairs, "/extensions/ports/", "/extensions/"+p.Name+"/")
 		pairs = append(pairs, "datapathextension", strings.ReplaceAll(p.Name, "-", "")) // Cilium allows no hyphen
