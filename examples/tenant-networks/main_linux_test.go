@@ -43,11 +43,15 @@ func deploy(t *testing.T) (cluster *kube.Cluster, one, two *overlaytest.Node) {
 	return cluster, one, two
 }
 
-// network returns a NetworkAttachmentDefinition with a conflist. The keys can replace the usual ones.
+// network returns a NetworkAttachmentDefinition with a conflist, whose plugin has a subnet and further keys.
 func network(definition, keys string) string {
+	return withConfig(definition, fmt.Sprintf(`{"cniVersion": "1.1.0", "plugins": [{
+		"type": %q, %s, "capabilities": {"ips": true, "mac": true},
+		"ipam": {"type": "cnikit-ipam", "subnet": "192.168.100.0/24", "gateway": "none"}}]}`, name, keys))
+}
+
+func withConfig(definition, config string) string {
 	namespace, object, _ := strings.Cut(definition, "/")
-	config := fmt.Sprintf(`{"cniVersion": "1.1.0", "plugins": [{"type": %q, "capabilities": {"ips": true, "mac": true},
-		"ipam": {"type": "cnikit-ipam", "subnet": "192.168.100.0/24", "gateway": "none"}, %s}]}`, name, keys)
 	return fmt.Sprintf(`{apiVersion: k8s.cni.cncf.io/v1, kind: NetworkAttachmentDefinition,
   metadata: {namespace: %s, name: %s}, spec: {config: %q}}`, namespace, object, config)
 }
@@ -139,7 +143,7 @@ func TestATenantStaysInItsOwnNetworks(t *testing.T) {
 	assert.NotRegexp(t, `cni0|192\.168\.100\.`, state.String())
 
 	// A bad definition gets a finding, and another plugin's gets none.
-	cluster.Apply(strings.Replace(network("red/macvlan", `"vni": 0`), name, "macvlan", 1))
+	cluster.Apply(withConfig("red/macvlan", `{"cniVersion": "1.0.0", "type": "macvlan"}`))
 	cluster.Apply(network("red/typo", `"vni": "400"`))
 	assert.NotContains(t, awaitStatus(t, one, "red/typo"), "red/macvlan")
 	_, err = cluster.TryAttach(intruder, "red/typo", "net2", nil)
@@ -187,7 +191,7 @@ func TestGCAndUninstall(t *testing.T) {
 	require.NoError(t, err)
 	cluster.Apply(network("blue/lan", `"vni": 100`))
 	cluster.Apply(network("red/lan", `"vni": 200`))
-	cluster.Apply(network("red/bare", `"vni": 300, "ipam": null`))
+	cluster.Apply(withConfig("red/bare", `{"cniVersion": "1.0.0", "type": "`+name+`", "vni": 300}`))
 	cluster.Start(one)
 	cluster.Start(two)
 

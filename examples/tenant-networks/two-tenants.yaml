@@ -23,7 +23,8 @@ metadata:
     k8s.v1.cni.cncf.io/networks: '[{"name": "lan", "ips": ["192.168.100.1/24"]}]'
 spec:
   terminationGracePeriodSeconds: 1
-  containers: [{name: shell, image: busybox, args: [sleep, infinity]}]
+  containers:
+    - {name: shell, image: "docker.io/library/busybox:1.37", args: [sleep, infinity]}
 ---
 apiVersion: v1
 kind: Pod
@@ -34,7 +35,8 @@ metadata:
     k8s.v1.cni.cncf.io/networks: '[{"name": "lan", "ips": ["192.168.100.2/24"]}]'
 spec:
   terminationGracePeriodSeconds: 1
-  containers: [{name: shell, image: busybox, args: [sleep, infinity]}]
+  containers:
+    - {name: shell, image: "docker.io/library/busybox:1.37", args: [sleep, infinity]}
 ---
 apiVersion: v1
 kind: Namespace
@@ -60,7 +62,8 @@ metadata:
     k8s.v1.cni.cncf.io/networks: '[{"name": "lan", "ips": ["192.168.100.1/24"]}]'
 spec:
   terminationGracePeriodSeconds: 1
-  containers: [{name: shell, image: busybox, args: [sleep, infinity]}]
+  containers:
+    - {name: shell, image: "docker.io/library/busybox:1.37", args: [sleep, infinity]}
 ---
 apiVersion: v1
 kind: Pod
@@ -71,4 +74,5 @@ metadata:
     k8s.v1.cni.cncf.io/networks: '[{"name": "lan", "ips": ["192.168.100.3/24"]}]'
 spec:
   terminationGracePeriodSeconds: 1
-  containers: [{name: shell, image: busybox, args: [sleep, infinity]}]
+  containers:
+    - {name: shell, image: "docker.io/library/busybox:1.37", args: [sleep, infinity]}
