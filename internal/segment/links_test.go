@@ -28,6 +28,16 @@ func TestABridgeNeedsBothItsNameAndItsGroup(t *testing.T) {
 	assert.False(t, IsBridge("sb", links.Group()))
 }
 
+func TestBothLinksOfASegmentLeadToItsBridge(t *testing.T) {
+	links := Of("tenants")
+	bridge := links.Bridge("shop/blue")
+
+	assert.Equal(t, bridge, links.BridgeFor(bridge))
+	assert.Equal(t, bridge, links.BridgeFor(links.Device(bridge)))
+	assert.Empty(t, Of("others").BridgeFor(bridge))
+	assert.Empty(t, links.BridgeFor("sv0"))
+}
+
 func TestAPortRecordsItsBridgeOnlyForItsNetwork(t *testing.T) {
 	links := Of("tenants")
 	bridge := links.Bridge("shop/blue")

@@ -48,6 +48,13 @@ func (s *socket) Close() {
 	s.sock.Close()
 }
 
+// Requests returns the number of requests so far, including reads.
+func (s *socket) Requests() uint32 {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	return s.sock.Seq
+}
+
 // scan is [nlmsg.Socket.Ask].
 func (s *socket) scan(kind, flags uint16, body []byte, take func([]byte)) error {
 	s.mu.Lock()

@@ -70,17 +70,23 @@ func deleteAsGroup(conn *hostnet.Conn, links []nl.SwitchLink) error {
 	group := unusedGroup(all, rand.Uint32)
 
 	for _, l := range links {
-		link := l.Link()
-		err := needed(
-			repair{!strings.HasPrefix(l.Alias, aliasPrefix), "", func() error { return conn.SetAlias(link, aliasPrefix) }},
-			repair{l.Up, "", func() error { return conn.SetDown(link) }},
-			repair{true, "", func() error { return conn.SetGroup(link, int(group)) }},
-		).run()
-		if err != nil && !errors.Is(err, nl.ErrNotFound) {
+		if err := regroup(conn, l, group); err != nil && !errors.Is(err, nl.ErrNotFound) {
 			return err
 		}
 	}
 	return conn.DelGroup(group)
+}
+
+func regroup(conn *hostnet.Conn, l nl.SwitchLink, group uint32) error {
+	if !strings.HasPrefix(l.Alias, aliasPrefix) {
+		if err := conn.SetAlias(l.Link(), aliasPrefix); err != nil {
+			return err
+		}
+	}
+	if err := conn.SetDown(l.Link()); err != nil {
+		return err
+	}
+	return conn.SetGroup(l.Link(), int(group))
 }
 
 // unusedGroup returns a group that none of the links has. It is random, so that no other program picks it meanwhile,

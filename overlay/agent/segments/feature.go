@@ -82,7 +82,7 @@ func (s *Set) start(n *agent.Node) (agent.Hooks, error) {
 			}
 			s.changeNodes(self, change)
 		},
-		Findings: func() reconcile.Findings { return append(described.Findings(), s.findings()...) },
+		Findings: func() reconcile.Findings { return slices.Concat(s.blockers(), described.Findings(), s.findings()) },
 		Tables:   s.tables,
 		Metrics:  s.metrics(rules),
 	}, nil

@@ -58,7 +58,8 @@ func (k *kernel) writeFloodList(conn *hostnet.Conn, have *present, want []netip.
 	}
 
 	unknown := without(have.floods, want)
-	if have.floods = want; len(unknown) > 0 {
+	have.floods = want
+	if len(unknown) > 0 {
 		have.floods = slices.SortedFunc(slices.Values(slices.Concat(want, unknown)), netip.Addr.Compare)
 	}
 	return nil

@@ -88,7 +88,7 @@ func (s *Set) attach(a agentSide) []reconcile.Target {
 		Format:   func(key, devices string) string { return fmt.Sprintf("%s: [%s]", key, devices) },
 	})
 	k.segments = batch.Table("segments", k.kernel.segmentStore(), reconcile.TableOptions[string, state]{
-		After: a.rules.Essential, Unaffected: true, Equal: state.equal,
+		After: a.rules.Essential, Unaffected: true, Equal: state.equal, BatchSize: 8,
 	})
 	k.remotes = batch.Table("segment peers", k.kernel.remoteStore(), reconcile.TableOptions[netip.Addr, struct{}]{
 		After: a.rules.Essential, Unaffected: true, DeleteFloor: -1,
@@ -139,7 +139,8 @@ func (s *Set) observed(found map[string]present, obstacles reconcile.Findings) m
 
 	seen := make(map[string]state, len(found))
 	for bridge, have := range found {
-		if have.peers = s.nodes.known(have.floods); len(have.peers) == len(have.floods) {
+		have.peers = s.nodes.known(have.floods)
+		if len(have.peers) == len(have.floods) {
 			have.floods = have.peers // That may be the list which all segments share.
 		} else {
 			s.trigger(s.remotes)
@@ -247,10 +248,9 @@ func (s *Set) decide(bridge string) *claim {
 // adopt makes the present state of a segment the desired one, if it is in doubt and has none. The engine then repairs
 // it like any other.
 func (s *Set) adopt(bridge string, have state) {
-	if s.wanted[bridge] != nil || !s.inDoubt(bridge) || have.vni == 0 || s.claims.passed(have.vni, bridge) {
-		return
-	}
-	if s.claims.links.BridgeFor(bridge) == "" { // The link was renamed.
+	renamed := s.claims.links.BridgeFor(bridge) == ""
+	worthKeeping := have.vni != 0 && !renamed && !s.claims.passed(have.vni, bridge)
+	if !worthKeeping || s.wanted[bridge] != nil || !s.inDoubt(bridge) {
 		return
 	}
 

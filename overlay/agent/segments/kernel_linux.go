@@ -87,10 +87,11 @@ func (k *kernel) keyOf(l nl.SwitchLink) string {
 	named := bridge != "" && (l.Kind == "bridge") == (l.Name == bridge)
 	grouped := l.Group == k.names.Group()
 	marked := strings.HasPrefix(l.Alias, aliasPrefix)
+	recognized := grouped || marked
 
 	switch {
 	case l.Kind != "bridge" && l.Kind != "vxlan":
-	case named && (grouped || marked):
+	case named && recognized:
 		return bridge
 	case grouped && marked:
 		return l.Name + " (renamed)"
@@ -194,10 +195,12 @@ func (k *kernel) handleLink(conn *hostnet.Conn, index int) error {
 	var have present
 	k.set.locked(func() { have = k.set.present[key] })
 
+	drifted := key != "" && len(k.repairs(conn, l, have, k.underlay)) > 0
+	takesPort := key == "" && l.Port == k.set.port
 	switch {
 	case key != k.owned[index]:
 		k.set.trigger(k.set.handovers, k.set.segments)
-	case key != "" && len(k.repairs(conn, l, have, k.underlay)) > 0, key == "" && l.Port == k.set.port:
+	case drifted || takesPort:
 		k.set.trigger(k.set.segments)
 	}
 

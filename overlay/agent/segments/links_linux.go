@@ -64,7 +64,7 @@ func (k *kernel) pairs(links []nl.SwitchLink) map[string]pair {
 	return all
 }
 
-// observeSegments reads all segments. An interrupted dump is an error, because Bridge and the events rely on the result.
+// observeSegments reads all segments. It discards an interrupted dump, because Bridge and the events rely on all links.
 func (k *kernel) observeSegments(conn *hostnet.Conn) (map[string]state, error) {
 	u, err := k.readUnderlay(conn)
 	if err != nil || !u.local.IsValid() {
@@ -157,19 +157,25 @@ func (all repairs) run() error {
 // repairs returns what a bridge or VXLAN device of a segment needs, in the order in which it is safe.
 func (k *kernel) repairs(conn *hostnet.Conn, l nl.SwitchLink, of present, u underlay) repairs {
 	link, isDevice := l.Link(), l.Kind == "vxlan"
+	group, alias := k.names.Group(), aliasPrefix+of.label
 
 	// New pods get the bridge's MTU. That of the device is never lowered, because it would then drop the full-size
 	// frames of running pods in silence.
-	wrongMTU := l.MTU < u.mtu || (l.MTU > u.mtu && !isDevice)
+	wrongMTU := l.MTU != u.mtu
+	if isDevice {
+		wrongMTU = l.MTU < u.mtu
+	}
 	gainsIPv6 := l.MTU < hostnet.MinIPv6MTU && u.mtu >= hostnet.MinIPv6MTU
 
 	return needed(
-		repair{isDevice && k.unfit(l, u), "must be replaced", nil},
-		repair{l.Group != k.names.Group(), "wrong group", func() error { return conn.SetGroup(link, int(k.names.Group())) }},
-		repair{l.Alias != aliasPrefix+of.label, "wrong alias", func() error {
-			return conn.SetAlias(link, aliasPrefix+of.label)
+		repair{isDevice && k.unfit(l, u), "must be replaced", func() error {
+			return fmt.Errorf("the kernel has not applied the settings of the device %s", l.Name)
 		}},
-		repair{wrongMTU, fmt.Sprintf("MTU %d instead of %d", l.MTU, u.mtu), func() error { return conn.SetMTU(link, u.mtu) }},
+		repair{l.Group != group, "wrong group", func() error { return conn.SetGroup(link, int(group)) }},
+		repair{l.Alias != alias, "wrong alias", func() error { return conn.SetAlias(link, alias) }},
+		repair{wrongMTU, fmt.Sprintf("MTU %d instead of %d", l.MTU, u.mtu), func() error {
+			return conn.SetMTU(link, u.mtu)
+		}},
 		repair{l.LinkLocal || gainsIPv6, "IPv6", func() error { return stopIPv6(conn, l) }},
 		repair{l.ARP, "ARP", func() error { return conn.SetARP(link, false) }},
 		repair{l.Talks, "STP or multicast snooping", func() error { return conn.SilenceBridge(link) }},
@@ -189,7 +195,7 @@ func (k *kernel) unfit(l nl.SwitchLink, u underlay) bool {
 	return l.Port != k.set.port || l.Local.BitLen() != u.local.BitLen() || !l.Learns || l.Filtered
 }
 
-// stopIPv6 keeps IPv6 from giving a link an address, and removes those that it has. It works with a read-only /proc/sys.
+// stopIPv6 keeps IPv6 from giving a link an address, and removes those that it has. It needs no writable /proc/sys.
 func stopIPv6(conn *hostnet.Conn, l nl.SwitchLink) error {
 	err := conn.SetNoLinkLocal(l.Link())
 	if errors.Is(err, unix.EAFNOSUPPORT) || errors.Is(err, unix.EOPNOTSUPP) { // The kernel has no IPv6.
@@ -228,8 +234,10 @@ func (k *kernel) applySegment(conn *hostnet.Conn, bridge string, want state, u u
 	}
 
 	have.failure = err
-	if have.faults = "incomplete"; err == nil {
+	if err == nil {
 		have.state = want
+	} else {
+		have.faults = "incomplete"
 	}
 	k.own(bridge, have)
 	k.set.locked(func() { k.set.record(bridge, have) })
@@ -259,7 +267,8 @@ func (k *kernel) ensureDevice(conn *hostnet.Conn, bridge string, vni int, have *
 		return err
 	}
 
-	if l.Index != 0 && (l.VNI != vni || k.unfit(l, u)) {
+	outdated := l.VNI != vni || k.unfit(l, u)
+	if l.Index != 0 && outdated {
 		if err := k.deleteLinks(conn, l); err != nil {
 			return err
 		}
@@ -272,7 +281,8 @@ func (k *kernel) ensureDevice(conn *hostnet.Conn, bridge string, vni int, have *
 		have.floods = nil
 	}
 
-	if have.device, have.vni = l.Index, l.VNI; err == nil {
+	have.device, have.vni = l.Index, l.VNI
+	if err == nil {
 		err = k.repairs(conn, l, *have, u).run()
 	}
 	if errors.Is(err, nl.ErrExists) || errors.Is(err, unix.EADDRINUSE) {

@@ -12,7 +12,7 @@ import (
 
 // obstacles returns what other programs have taken from the segments: the UDP port, a VNI or the name of a link.
 //
-// Any other VXLAN device on the port counts, although the kernel would share it, because the rules guard the whole port.
+// Any other VXLAN device on the port counts, although the kernel would share it, because the rules guard all of it.
 func (k *kernel) obstacles(conn *hostnet.Conn, links []nl.SwitchLink) (found reconcile.Findings) {
 	s := k.set
 	bound := false // A VXLAN device listens on the port.
@@ -21,7 +21,8 @@ func (k *kernel) obstacles(conn *hostnet.Conn, links []nl.SwitchLink) (found rec
 		local = s.nodes.self
 		for _, l := range links {
 			onPort := l.Port == s.port
-			bound = bound || (onPort && l.Up)
+			listens := onPort && l.Up
+			bound = bound || listens
 			switch {
 			case k.keyOf(l) != "":
 			case s.wanted[k.names.BridgeFor(l.Name)] != nil:

@@ -68,22 +68,9 @@ func (k *kernel) readPorts(conn *hostnet.Conn) (map[string]port, error) {
 // is no port of a segment. A port belongs to the first bridge that it joins.
 func (k *kernel) portRepairs(conn *hostnet.Conn, l nl.SwitchLink) (string, repairs, error) {
 	recorded := k.names.BridgeOf(l.AltNames)
-	if k.keyOf(l) != "" || (recorded == "" && l.Master == 0) {
-		return "", nil, nil
-	}
-
-	index := l.Master
-	if recorded != "" {
-		index = 0
-	}
-	home, err := conn.SwitchLink(index, recorded)
-	isOurs := home.Index != 0 && k.keyOf(home) == home.Name
-	if err != nil || (!isOurs && recorded == "") {
+	home, err := k.homeOf(conn, l, recorded)
+	if err != nil || home.Name == "" {
 		return "", nil, err
-	}
-	if !isOurs {
-		k.awaited[recorded] = true
-		home = nl.SwitchLink{Name: recorded}
 	}
 
 	// A port that is down and has no bridge is left to whoever is setting it up, or taking it out of its segment.
@@ -108,6 +95,27 @@ func (k *kernel) portRepairs(conn *hostnet.Conn, l nl.SwitchLink) (string, repai
 			return conn.SetMaster(link, home.Link())
 		}},
 	), nil
+}
+
+// homeOf returns the bridge that a link has recorded, or else its master if that is one of our bridges. A recorded
+// bridge that is missing has only its name, and its return triggers the ports.
+func (k *kernel) homeOf(conn *hostnet.Conn, l nl.SwitchLink, recorded string) (home nl.SwitchLink, err error) {
+	switch {
+	case k.keyOf(l) != "":
+		return home, nil
+	case recorded != "":
+		home, err = conn.SwitchLink(0, recorded)
+	case l.Master != 0:
+		home, err = conn.SwitchLink(l.Master, "")
+	}
+
+	if home.Index != 0 && k.keyOf(home) == home.Name {
+		return home, nil
+	}
+	if recorded != "" {
+		k.awaited[recorded] = true
+	}
+	return nl.SwitchLink{Name: recorded}, err
 }
 
 // countPorts returns the number of ports that belong to each bridge.

@@ -19,8 +19,10 @@ const maxFindings = 20
 func (s *Set) review(name string) {
 	before := s.flawed[name]
 	f := s.flawOf(s.claims.byName[name])
-	if s.flawed[name] = f; f.Code == "" {
+	if f.Code == "" {
 		delete(s.flawed, name)
+	} else {
+		s.flawed[name] = f
 	}
 	if f != before {
 		s.refresh()
@@ -36,7 +38,8 @@ func (s *Set) flawOf(c *claim) reconcile.Finding {
 		return refused.finding(c)
 	}
 
-	i := slices.IndexFunc(c.Nodes, func(name string) bool { return name != s.node && !s.nodes.addresses[name].IsValid() })
+	unknown := func(name string) bool { return name != s.node && !s.nodes.addresses[name].IsValid() }
+	i := slices.IndexFunc(c.Nodes, unknown)
 	if i < 0 || !s.nodes.self.IsValid() {
 		return reconcile.Finding{}
 	}
@@ -61,6 +64,18 @@ func (s *Set) findings() reconcile.Findings {
 		found[len(found)-1].Message += fmt.Sprintf(" (the status command lists %d more segments with a flaw)", more)
 	}
 	return found
+}
+
+// blockers stops a rollout while the agent cannot close segments, because it would refuse every pod. No single segment
+// has that effect.
+func (s *Set) blockers() reconcile.Findings {
+	if rules := s.rulesStatus(); !rules.LastSuccess.IsZero() && len(rules.Failing) == 0 {
+		return nil
+	}
+	return reconcile.Findings{{
+		Level: reconcile.Blocker, Code: codes.TargetFailing, Subject: "segments",
+		Message: "the rules that close the segments are not in place",
+	}}
 }
 
 // phase returns one word for the state of a declared segment on this node. It is called with s.mu held.

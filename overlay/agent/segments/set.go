@@ -37,7 +37,8 @@ type Segment struct {
 	// Nodes has the names of the nodes that the segment spans. Nil means all nodes, and an empty list means none.
 	Nodes []string
 	// Created decides between segments that claim one VNI: the older one keeps it, and one without a time comes last.
-	// Among equals the first name wins. All nodes must use the same time, so take it from the declaration.
+	// Among equals the first name wins. All nodes must use the same time, so take it from the declaration. It should be
+	// the time of the claim to this VNI: a segment that changes its VNI but keeps its time takes it from a younger one.
 	Created time.Time
 }
 
@@ -155,18 +156,20 @@ func (s *Set) usableBridge(name string) (string, error) {
 	}
 
 	err := s.unusable(c)
-	if !errors.As(err, new(permanent)) && s.nodes.self.IsValid() && !s.closed() {
+	if !errors.As(err, new(permanent)) && s.nodes.self.IsValid() && !s.rulesStatus().Converged {
 		err = errors.New("the rules that close it are not in place; see the status of the node's agent")
 	}
 	return c.bridge, err
 }
 
-// closed reports whether the rules that close the segments are in place.
-func (s *Set) closed() bool {
-	return !slices.ContainsFunc(s.engine().Targets, func(t reconcile.TargetStatus) bool {
-		closes := func(other reconcile.Target) bool { return other.Name() == t.Name }
-		return !t.Converged && slices.ContainsFunc(s.rules.Essential, closes)
-	})
+// rulesStatus returns the state of the rules that close the segments.
+func (s *Set) rulesStatus() reconcile.TargetStatus {
+	for _, t := range s.engine().Targets {
+		if t.Name == s.rules.Essential[0].Name() {
+			return t
+		}
+	}
+	return reconcile.TargetStatus{}
 }
 
 // unusable returns the reason why a declared segment doesn't work on this node, or nil.

@@ -1,0 +1,60 @@
+package segments
+
+import (
+	"fmt"
+	"math/rand/v2"
+	"testing"
+	"time"
+
+	"github.com/stretchr/testify/assert"
+	"github.com/stretchr/testify/require"
+
+	"github.com/cnikit/cnikit/internal/codes"
+	"github.com/cnikit/cnikit/internal/segment"
+)
+
+func TestAgeAndThenTheNameDecide(t *testing.T) {
+	s := New(Options{})
+	s.Replace(map[string]Segment{
+		"a": {VNI: 1}, "b": {VNI: 1}, "c": {VNI: 1, Created: time.Unix(2, 0)},
+		"d": {VNI: 1, Created: time.Unix(1, 0)}, "e": {VNI: 1, Created: time.Unix(1, 0).UTC()},
+		"": {VNI: 1, Created: time.Unix(0, 0)}, "negative": {VNI: -1},
+	})
+
+	for _, want := range []string{"d", "e", "c", "a", "b", ""} {
+		require.Equal(t, want, s.NameOf(1))
+		s.Amend(nil, []string{want})
+	}
+	assert.Empty(t, s.NameOf(-1))
+}
+
+// An agent that has followed each change must agree with one that has just started.
+func TestTheHoldersDoNotDependOnTheHistory(t *testing.T) {
+	random := rand.New(rand.NewPCG(1, 2))
+	following, all := New(Options{}), map[string]Segment{}
+	for range 2000 {
+		changed, deleted := fmt.Sprint(random.IntN(8)), fmt.Sprint(random.IntN(16))
+		delete(all, deleted)
+		all[changed] = Segment{VNI: random.IntN(4), Created: time.Unix(random.Int64N(3), 0)}
+		following.Amend(map[string]Segment{changed: all[changed]}, []string{deleted})
+
+		fresh := New(Options{})
+		fresh.Replace(all)
+		for vni := range 4 {
+			require.Equal(t, fresh.NameOf(vni), following.NameOf(vni))
+		}
+	}
+}
+
+func TestTwoNamesNeverShareABridge(t *testing.T) {
+	all := newClaims(segment.Of("tenants"))
+	all.add("older", Segment{VNI: 1, Created: time.Unix(1, 0)})
+	all.add("newer", Segment{VNI: 2, Created: time.Unix(2, 0)})
+	older, newer := all.byName["older"], all.byName["newer"]
+
+	newer.bridge = older.bridge // It would take days to find two such names.
+	enqueue(all.byBridge, newer.bridge, newer)
+
+	assert.Nil(t, all.refusal(older))
+	assert.Equal(t, codes.SegmentConflict, all.refusal(newer).code)
+}
