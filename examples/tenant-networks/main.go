@@ -84,7 +84,8 @@ func bridgeFor(ctx context.Context, tenants *segments.Set, q plugin.Question) (s
 	if !strings.HasPrefix(segment, q.Namespace+"/") {
 		// The definition may be on its way. The tenant sees this error, so it doesn't say who has the VNI.
 		return "", cni.Errorf(cni.CodeTryAgain, "vni=%d: is not a network of the namespace %q; "+
-			"use a NetworkAttachmentDefinition of that namespace, with a VNI that no older one has", q.VNI, q.Namespace)
+			"use a NetworkAttachmentDefinition of that namespace with a VNI that no older one has, "+
+			"and check that the node agent reaches the API server", q.VNI, q.Namespace)
 	}
 	return tenants.Bridge(ctx, segment)
 }
