@@ -66,8 +66,6 @@ spec:
           env: # Without kube-proxy, also set KUBERNETES_SERVICE_HOST and KUBERNETES_SERVICE_PORT.
             - name: NODE_NAME
               valueFrom: {fieldRef: {apiVersion: v1, fieldPath: spec.nodeName}}
-            - name: CNIKIT_PROC_SYS # A container's own /proc/sys is read-only.
-              value: /host/proc/sys
           resources:
             requests: {cpu: 20m, memory: 32Mi}
           readinessProbe: # It stops a rollout at the first node that cannot attach pods.
@@ -87,17 +85,15 @@ spec:
               drop: [ALL]
               add:
                 - NET_ADMIN # for interfaces and nftables
-                - NET_RAW # to read iptables
+                - NET_RAW # to read iptables, and for the pings of "check"
                 - DAC_OVERRIDE # /opt/cni/bin may belong to the user that unpacked it.
           volumeMounts:
             - {name: plugins, mountPath: /opt/cni/bin}
             - {name: data, mountPath: /var/lib/cni/networks} # It has the plugin's socket and the stored nodes.
             - {name: status, mountPath: /run/tenant-networks}
             - {name: locks, mountPath: /run/cnikit}
-            - {name: sysctls, mountPath: /host/proc/sys/net}
       volumes:
         - {name: plugins, hostPath: {path: /opt/cni/bin, type: DirectoryOrCreate}}
         - {name: data, hostPath: {path: /var/lib/cni/networks, type: DirectoryOrCreate}}
         - {name: status, hostPath: {path: /run/tenant-networks, type: DirectoryOrCreate}}
         - {name: locks, hostPath: {path: /run/cnikit, type: DirectoryOrCreate}}
-        - {name: sysctls, hostPath: {path: /proc/sys/net, type: Directory}}
