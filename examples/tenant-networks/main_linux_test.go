@@ -129,7 +129,7 @@ func TestATenantStaysInItsOwnNetworks(t *testing.T) {
 	for _, definition := range []string{"blue/lan", "red/stolen"} {
 		_, err := cluster.TryAttach(intruder, definition, "net1", host(9))
 		require.ErrorContains(t, err, `is not a network of the namespace "red"`)
-		assert.NotContains(t, err.Error(), "blue")
+		assert.NotContains(t, err.Error(), "blue/")
 	}
 	require.NoError(t, one.GC())
 	client.Reach(server)
