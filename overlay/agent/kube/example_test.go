@@ -5,6 +5,8 @@ import (
 	"fmt"
 
 	corev1 "k8s.io/api/core/v1"
+	metav1 "k8s.io/apimachinery/pkg/apis/meta/v1"
+	"k8s.io/apimachinery/pkg/runtime/schema"
 	"k8s.io/client-go/rest"
 	"k8s.io/client-go/tools/cache"
 	fake "k8s.io/client-go/tools/cache/testing"
@@ -12,6 +14,8 @@ import (
 	"github.com/cnikit/cnikit/overlay/agent"
 	"github.com/cnikit/cnikit/overlay/agent/kube"
 	"github.com/cnikit/cnikit/overlay/vxlan"
+	"github.com/cnikit/cnikit/reconcile"
+	"github.com/cnikit/cnikit/reconcile/reconciletest"
 )
 
 // This agent takes its nodes from Kubernetes and records Events. The fields of a Cluster are the defaults of its flags.
@@ -47,4 +51,35 @@ func ExampleAPI() {
 	api, err := cluster.API() // the features of the agent call it
 	fmt.Println(api.Config.Host, api.Nodes == nodes, err)
 	// Output: https://192.0.2.1:6443 true <nil>
+}
+
+// This agent keeps a table equal to the objects of a CRD.
+func ExampleWatch() {
+	type tenant struct {
+		metav1.ObjectMeta `json:"metadata"`
+
+		Spec struct {
+			VNI int `json:"vni"`
+		} `json:"spec"`
+	}
+	vniOf := func(t *tenant) (int, error) {
+		if t.Spec.VNI == 0 {
+			return 0, kube.ErrSkip // The object is for another program.
+		}
+		return t.Spec.VNI, nil
+	}
+
+	store := reconciletest.NewFake(map[string]int{}) // A program has a store that writes to the kernel.
+	table := reconcile.NewTable("tenants", store, reconcile.TableOptions[string, int]{Phase: 20})
+	keep := agent.Feature{Name: "tenants", Start: func(*agent.Node) (agent.Hooks, error) {
+		return agent.Hooks{Targets: []reconcile.Target{table}}, nil
+	}}
+
+	cluster := &kube.Cluster{}
+	resource := schema.GroupVersionResource{Group: "mynet.example.com", Version: "v1", Resource: "tenants"}
+	agent.Main(agent.Config{
+		Program:   "my-agent",
+		Secondary: true,
+		Features:  []agent.Feature{cluster.Feature(), keep, kube.Watch(cluster, resource, vniOf, table)},
+	})
 }

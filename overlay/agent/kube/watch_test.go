@@ -5,8 +5,8 @@ import (
 	"errors"
 	"fmt"
 	"log/slog"
-	"maps"
 	"net/http"
+	"strconv"
 	"strings"
 	"sync"
 	"testing"
@@ -18,7 +18,10 @@ import (
 	corev1 "k8s.io/api/core/v1"
 	metav1 "k8s.io/apimachinery/pkg/apis/meta/v1"
 	"k8s.io/apimachinery/pkg/runtime/schema"
+	"k8s.io/client-go/tools/cache"
+	fake "k8s.io/client-go/tools/cache/testing"
 
+	"github.com/cnikit/cnikit/internal/kubewatch"
 	"github.com/cnikit/cnikit/internal/test/fakeapi"
 	"github.com/cnikit/cnikit/reconcile"
 )
@@ -27,7 +30,6 @@ var _ Sink[int] = (*reconcile.Table[string, int])(nil)
 
 var (
 	tenants    = schema.GroupVersionResource{Group: "example.com", Version: "v1", Resource: "tenant-networks"}
-	nodes      = corev1.SchemeGroupVersion.WithResource("nodes")
 	namespaces = corev1.SchemeGroupVersion.WithResource("namespaces")
 )
 
@@ -215,21 +217,203 @@ func TestWatchWaitsForACRDAndWarnsWhenItGoes(t *testing.T) {
 		require.Empty(t, r.codes())
 
 		api.Delete("customresourcedefinitions", "tenant-networks.example.com")
-		r.after(10 * time.Minute)
+		require.Equal(t, []string{"amend [] [shop/blue]"}, r.after(10*time.Minute), "Kubernetes deletes the objects.")
 		require.Equal(t, []string{"warning api-not-found"}, r.codes())
 	})
 }
 
-func TestWatchOfABuiltInKindUsesProtobuf(t *testing.T) {
+func TestWatchNamesAMissingPermission(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		api := fakeapi.New(t, fakeapi.Parse("Namespace", `{"metadata": {"name": "shop", "labels": {"a": "b"}}}`)...)
-		r := newReader(t, connected(api, &Cluster{}), namespaces, func(n *corev1.Namespace) (map[string]string, error) {
-			return maps.Clone(n.Labels), nil
-		})
-		background(t, r.run)
+		api := installCRD(fakeapi.New(t))
+		api.Behave(fakeapi.Behavior{Status: map[string]int{tenants.Resource: http.StatusForbidden}})
+		r := newReader(t, connected(api, &Cluster{}), tenants, vniOf)
+		const fix = `add the verbs list and watch on "tenant-networks" of apiGroup "example.com" to the ClusterRole`
+		require.ErrorContains(t, r.plan(t.Context()), fix)
 
-		require.Equal(t, []string{"replace [shop:[a:b]]"}, r.after(time.Second))
+		background(t, r.run)
+		require.Empty(t, r.after(time.Minute))
+		require.Equal(t, []string{"warning api-forbidden", "blocker list-not-received"}, r.codes())
+		require.Contains(t, r.shown[1].Fix, fix)
+
+		api.Behave(fakeapi.Behavior{})
+		require.Equal(t, []string{"replace []"}, r.after(time.Minute+time.Second))
+		require.Empty(t, r.codes())
 	})
 }
 
-var _ = nodes
+func TestALaterFailureOnlyWarnsAndDeletesNothing(t *testing.T) {
+	const status = `{"apiVersion": "v1", "kind": "Status", "metadata": {"resourceVersion": "9"}}`
+	for code, reply := range map[string]*fakeapi.Reply{
+		"api-unreachable": {Err: errors.New("connection refused")},
+		"api-not-found":   fakeapi.Request{}.Refuse(http.StatusNotFound),
+		"api-error":       {Code: http.StatusOK, Body: status},
+	} {
+		synctest.Test(t, func(t *testing.T) {
+			api, r, _ := watchTenants(t)
+
+			api.Intercept(func(fakeapi.Request) *fakeapi.Reply { return reply })
+			api.EndWatches(errors.New("connection reset"))
+			require.Empty(t, r.after(10*time.Minute))
+			require.Equal(t, []string{"warning " + code}, r.codes())
+
+			api.Delete(tenants.Resource, "shop/red")
+			api.Compact()
+			api.Intercept(nil)
+			require.Equal(t, []string{"amend [] [shop/red]"}, r.after(2*time.Minute))
+			require.Empty(t, r.codes())
+		})
+	}
+}
+
+func TestWatchRunsAgainAndDeliversWhatItHasMissed(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		api, r, stop := watchTenants(t)
+		stop()
+
+		putTenant(api, "green", 3)
+		api.Put(fakeapi.Parse("Tenant",
+			`{"metadata": {"namespace": "shop", "name": "red", "uid": "successor"}, "spec": {"vni": -1}}`)...)
+		background(t, r.run)
+		require.Equal(t, []string{"amend [shop/green:3] [shop/red]"}, r.after(time.Second),
+			"A new object does not inherit the value of an earlier one with its name.")
+	})
+}
+
+func TestWatchNamesOnlyAFewInvalidObjects(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		api := installCRD(fakeapi.New(t))
+		for i := range 100 {
+			putTenant(api, fmt.Sprint("bad", i), `"one"`)
+		}
+		putTenant(api, "good", 1)
+
+		r := newReader(t, connected(api, &Cluster{}), tenants, vniOf)
+		background(t, r.run)
+		require.Equal(t, []string{"replace [shop/good:1]"}, r.after(time.Second))
+		require.Len(t, r.codes(), 11)
+		require.Equal(t, "90 more tenant-networks are invalid", r.shown[10].Message)
+	})
+}
+
+func TestWatchExplainsAMissingTag(t *testing.T) {
+	type untagged struct{ metav1.ObjectMeta }
+	convert := decoding(func(*untagged) (int, error) { return 1, nil })
+
+	var raw kubewatch.Raw
+	require.NoError(t, raw.UnmarshalJSON([]byte(`{"metadata": {"name": "a"}}`)))
+	_, err := convert(&raw)
+	require.ErrorContains(t, err, `lacks the tag `+"`"+`json:"metadata"`)
+}
+
+// requestsFor counts the lists and watches of a resource, by their verb and the format that they prefer.
+func requestsFor(api *fakeapi.Server, resource string) map[string]int {
+	count := map[string]int{}
+	for _, r := range api.Requests() {
+		if format, _, _ := strings.Cut(r.Header.Get("Accept"), ","); r.Resource == resource {
+			count[r.Verb+" "+format]++
+		}
+	}
+	return count
+}
+
+type phased struct {
+	metav1.ObjectMeta `json:"metadata"`
+
+	Status struct {
+		Phase string `json:"phase"`
+	} `json:"status"`
+}
+
+func phaseOf(p *phased) (string, error)                    { return p.Status.Phase, nil }
+func phaseOfNamespace(n *corev1.Namespace) (string, error) { return string(n.Status.Phase), nil }
+
+func shop(phase corev1.NamespacePhase) *corev1.Namespace {
+	return &corev1.Namespace{ObjectMeta: metav1.ObjectMeta{Name: "shop"}, Status: corev1.NamespaceStatus{Phase: phase}}
+}
+
+func TestWatchesOfOneResourceShareTheirRequests(t *testing.T) {
+	for first, format := range []string{"application/vnd.kubernetes.protobuf", "application/json"} {
+		synctest.Test(t, func(t *testing.T) {
+			api := fakeapi.New(t, shop("Active"))
+			c := connected(api, &Cluster{})
+			readers := []*reader[string]{newReader(t, c, namespaces, phaseOfNamespace), newReader(t, c, namespaces, phaseOf)}
+			slow, quick := readers[first], readers[1-first]
+			slow.delay = time.Minute
+
+			background(t, slow.run)
+			require.Equal(t, []string{"replace [shop:Active]"}, slow.after(time.Second))
+			require.Equal(t, []string{"blocker list-not-received"}, slow.codes(), "The sink has not returned.")
+			background(t, quick.run)
+			require.Equal(t, []string{"replace [shop:Active]"}, quick.after(time.Second))
+
+			api.Put(shop("Terminating"))
+			require.Equal(t, []string{"amend [shop:Terminating] []"}, quick.after(time.Second))
+			require.Equal(t, []string{"amend [shop:Terminating] []"}, slow.after(2*time.Minute))
+			require.Equal(t, map[string]int{"list " + format: 1, "watch " + format: 1}, requestsFor(api, "namespaces"))
+		})
+	}
+}
+
+func TestWatchUsesTheProgramsInformer(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		api, source := fakeapi.New(t), fake.NewFakeControllerSource()
+		defer source.Shutdown()
+		source.Add(shop("Active"))
+		informer := cache.NewSharedInformer(source, &corev1.Namespace{}, time.Hour)
+		background(t, func(ctx context.Context) error {
+			informer.RunWithContext(ctx)
+			return nil
+		})
+
+		c := &Cluster{Connect: func(string) (API, error) { return API{Config: api.Config(), Namespaces: informer}, nil }}
+		kubewatch.Host(c, namespaces) // Package policies would use the informer, too, and so have no watcher.
+		r := newReader(t, c, namespaces, phaseOf)
+		require.NoError(t, r.plan(t.Context()))
+		require.Equal(t, []string{"replace [shop:Active]"}, r.after(0))
+
+		background(t, r.run)
+		source.Modify(shop("Terminating"))
+		require.Equal(t, []string{"amend [shop:Terminating] []"}, r.after(time.Second))
+		require.Empty(t, requestsFor(api, "namespaces"))
+
+		api.Behave(fakeapi.Behavior{Hangs: true})
+		require.Empty(t, r.after(2*time.Minute))
+		require.Equal(t, []string{"warning api-unreachable"}, r.codes())
+	})
+}
+
+// changeBeside returns a function that changes one of some objects, and brings the change to a table.
+func changeBeside(objects int) func() {
+	m, table := newMirror("tenants", decoding(vniOf)), reconcile.NewTable("", nil, reconcile.TableOptions[string, int]{})
+	object := func(name, vni int) any { return entry[int]{key: strconv.Itoa(name), value: vni} }
+
+	var all []any
+	for i := range objects {
+		all = append(all, object(i, 1))
+	}
+	m.Replace(all, "")
+	m.deliver(table)
+
+	vni := 1000
+	return func() {
+		vni++
+		m.Set(object(0, vni))
+		m.deliver(table)
+		m.findings()
+	}
+}
+
+func TestAChangeCostsTheSameBesideManyObjects(t *testing.T) {
+	require.Equal(t, testing.AllocsPerRun(100, changeBeside(10)), testing.AllocsPerRun(100, changeBeside(10_000)))
+}
+
+func BenchmarkChange(b *testing.B) {
+	for _, objects := range []int{10, 10_000} {
+		b.Run(fmt.Sprint(objects), func(b *testing.B) {
+			change := changeBeside(objects)
+			for b.Loop() {
+				change()
+			}
+		})
+	}
+}
