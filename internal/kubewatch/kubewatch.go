@@ -24,7 +24,7 @@ const Late = 30 * time.Second
 type Resource struct {
 	Group, Version, Kind string // Kind is empty for [Raw].
 	Name                 string // in the path, such as "pods"
-	Namespaced           bool
+	Namespaced           bool   // It also lets the watcher list Namespaces, which needs a permission.
 	Namespace            string // empty: all
 	Fields, Labels       string // selectors
 	OptionalFields       string // added to Fields, unless the API server is too old for them
@@ -103,7 +103,7 @@ func newWatcher[T any](config *rest.Config, r Resource, newObject func() Object,
 func (w *Watcher[T]) itemOf(o Object) (_ runtime.Object, wanted bool) {
 	i := &item[T]{namespace: o.GetNamespace(), name: o.GetName(), version: o.GetResourceVersion()}
 	if i.namespace != "" {
-		w.requests.Namespaced = true // A program's own resource does not say so.
+		w.requests.sawNamespace = true
 	}
 
 	for _, g := range w.guests {

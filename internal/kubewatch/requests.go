@@ -41,6 +41,7 @@ type requests struct {
 	rested        bool      // that pause is over, but a list has to follow instead
 	probeTrusted  bool      // a probe has reset the back-off, and no watch has worked since
 	lastDown      time.Time // when the API server last failed a probe
+	sawNamespace  bool      // An object had a namespace, whatever the Resource says.
 	backoff       backoff
 }
 
@@ -283,7 +284,7 @@ func (r *requests) checkVersion(ctx context.Context, from string) error {
 // a seat in API Priority and Fairness, as a list does.
 func (r *requests) ownVersion(ctx context.Context) (string, error) {
 	// Without a namespace, the server would search all objects for the name.
-	request := r.client.get().Get().NamespaceIfScoped(metav1.NamespaceDefault, r.Namespaced)
+	request := r.client.get().Get().NamespaceIfScoped(metav1.NamespaceDefault, r.Namespaced || r.sawNamespace)
 	return r.currentVersion(ctx, request.Resource(r.Name), r.Kind)
 }
 

@@ -265,6 +265,21 @@ func TestALaterFailureOnlyWarnsAndDeletesNothing(t *testing.T) {
 	}
 }
 
+func TestAResumedWatchNeedsNoOtherPermission(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		api, r, _ := watchTenants(t)
+		api.EndWatches(nil)
+		require.Empty(t, r.after(time.Minute))
+
+		var paths []string
+		for _, request := range api.Requests() {
+			paths = append(paths, request.Path)
+		}
+		const all, probe = "/apis/example.com/v1/tenant-networks", "/apis/example.com/v1/namespaces/default/tenant-networks"
+		require.Equal(t, []string{all, all, probe, all}, paths)
+	})
+}
+
 func TestWatchRunsAgainAndDeliversWhatItHasMissed(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		api, r, stop := watchTenants(t)
