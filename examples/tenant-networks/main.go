@@ -53,7 +53,8 @@ type definition struct {
 	} `json:"spec"`
 }
 
-// segmentOf passes a bad VNI on. The set then reports it, and keeps the segment's devices until it is corrected.
+// segmentOf passes a bad VNI on, so that the set reports it. A definition has claimed its VNI since its creation,
+// because the manifest's admission policy refuses edits.
 func segmentOf(d *definition) (segments.Segment, error) {
 	config, ours := plugin.Find(d.Spec.Config)
 	if !ours {

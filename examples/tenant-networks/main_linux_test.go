@@ -137,7 +137,8 @@ func TestATenantStaysInItsOwnNetworks(t *testing.T) {
 	// These keys would move the socket, or connect the segment to the node.
 	cluster.Apply(network("red/open", `"vni": 300, "agent": {"socket": "/run/elsewhere.sock"},
 		"segment": false, "bridge": "cni0", "isGateway": true, "ipMasq": true`))
-	require.NoError(t, cluster.Attach(intruder, "red/open", "net1", host(9)).Check())
+	onOpen := cluster.Attach(intruder, "red/open", "net1", host(9))
+	require.NoError(t, onOpen.Check())
 	state, err := one.Namespace.State()
 	require.NoError(t, err)
 	assert.NotRegexp(t, `cni0|192\.168\.100\.`, state.String())
@@ -148,6 +149,12 @@ func TestATenantStaysInItsOwnNetworks(t *testing.T) {
 	assert.NotContains(t, awaitStatus(t, one, "red/typo"), "red/macvlan")
 	_, err = cluster.TryAttach(intruder, "red/typo", "net2", nil)
 	require.ErrorContains(t, err, "vni")
+
+	// Running pods return to a definition that is deleted and created again, here with another VNI.
+	cluster.Delete("NetworkAttachmentDefinition", "red/open")
+	await(t, "the pod has left its segment", func() bool { return onOpen.Check() != nil })
+	cluster.Apply(network("red/open", `"vni": 301`))
+	onOpen.Reach(join(cluster, two, "red/open", 8))
 
 	// When the VNI passes to the other tenant, the former one's pods stay behind.
 	cluster.Delete("NetworkAttachmentDefinition", "blue/lan")

@@ -1,6 +1,8 @@
 package main
 
 import (
+	"fmt"
+	"os"
 	"os/exec"
 	"testing"
 	"time"
@@ -47,6 +49,7 @@ func TestOtherDefinitionsAreSkipped(t *testing.T) {
 	for _, config := range []string{
 		``, `null`, `[]`, `{"type": "macvlan",`, `{"type": "macvlan", "vni": 100}`, `{"plugins": 5}`,
 		`{"name": "` + name + `", "plugins": [{"type": "bridge", "vni": "x"}]}`,
+		fmt.Sprintf(`{"type": "\u%04x%s", "vni": 100}`, name[0], name[1:]), // The admission policy would miss this one.
 	} {
 		var d definition
 		d.Spec.Config = config
@@ -74,6 +77,12 @@ func TestTheManifestHasTheNamesThatTheMakefileUses(t *testing.T) {
 	assert.Equal(t, "kube-system/"+name, agents.Namespace+"/"+agents.Name)
 	assert.Equal(t, name, agents.Spec.Template.Labels["app.kubernetes.io/name"])
 	assert.Equal(t, "localhost/"+name+":dev", agents.Spec.Template.Spec.Containers[0].Image)
+}
+
+func TestTheAdmissionPolicyLooksForThePluginsName(t *testing.T) {
+	manifest, err := os.ReadFile(name + ".yaml")
+	require.NoError(t, err)
+	assert.Contains(t, string(manifest), `.contains('"`+name+`"')`)
 }
 
 func TestTheAgentKnowsItsFlags(t *testing.T) {

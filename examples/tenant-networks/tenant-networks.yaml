@@ -1,5 +1,7 @@
 # Runs the agent on every Linux node, beside any pod network. Install Multus first, because the agent is not ready
 # without its CustomResourceDefinition. The nodes must reach each other at UDP port 4799.
+#
+# The admission policy needs Kubernetes 1.30. On an older cluster, remove it and its binding, and review each edit.
 apiVersion: v1
 kind: ServiceAccount
 metadata: {name: tenant-networks, namespace: kube-system}
@@ -17,6 +19,32 @@ metadata: {name: tenant-networks}
 roleRef: {apiGroup: rbac.authorization.k8s.io, kind: ClusterRole, name: tenant-networks}
 subjects:
   - {kind: ServiceAccount, name: tenant-networks, namespace: kube-system}
+---
+# The older of two definitions keeps their VNI. An edit of an old definition could thus take any younger one's VNI, and
+# cut that network off.
+apiVersion: admissionregistration.k8s.io/v1
+kind: ValidatingAdmissionPolicy
+metadata: {name: tenant-networks}
+spec:
+  failurePolicy: Fail
+  matchConstraints:
+    resourceRules:
+      - {apiGroups: [k8s.cni.cncf.io], apiVersions: ["*"], operations: [UPDATE], resources: [network-attachment-definitions]}
+  variables:
+    - name: before
+      expression: "has(oldObject.spec) && has(oldObject.spec.config) ? oldObject.spec.config : ''"
+    - name: after
+      expression: "has(object.spec) && has(object.spec.config) ? object.spec.config : ''"
+  validations:
+    - expression: variables.after == variables.before || !variables.after.contains('"tenant-networks"')
+      message: >-
+        spec.config: cannot change for the plugin tenant-networks; delete the definition and create it again, and its
+        running pods return to the network
+---
+apiVersion: admissionregistration.k8s.io/v1
+kind: ValidatingAdmissionPolicyBinding
+metadata: {name: tenant-networks}
+spec: {policyName: tenant-networks, validationActions: [Deny]}
 ---
 # Service accounts in kube-system share a priority level with the scheduler and the controllers. After an outage, the
 # lists of all agents would delay their writes.

@@ -49,9 +49,12 @@ func Find(network string) (_ Config, found bool) {
 		Plugins []entry `json:"plugins"`
 	}
 
-	// A typo must not delete a working segment, so a text that is not JSON is ours if it has our name.
-	if !json.Valid([]byte(network)) {
-		return Config{}, strings.Contains(network, `"`+Name+`"`)
+	// The manifest's admission policy looks for this text too, and must not miss a name that has JSON escapes.
+	if !strings.Contains(network, `"`+Name+`"`) {
+		return Config{}, false
+	}
+	if !json.Valid([]byte(network)) { // Our network has a typo, which the agent should report.
+		return Config{}, true
 	}
 
 	_ = json.Unmarshal([]byte(network), &list) // Other plugins may use our keys with other types.
