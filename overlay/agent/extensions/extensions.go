@@ -27,6 +27,10 @@
 // come and go, and also if a map moves between Programs and Hooks. A resized map is copied, and loses what the previous
 // release's code writes until it is replaced. After a reboot the code runs before anything can fill the maps.
 //
+// If the pins are lost while no agent runs, the maps start empty. Fill them in PodAdded, which also runs for each
+// running pod and gets the annotations in Config.PodAnnotations. A chained plugin doesn't run again, so a program
+// that has one and names no annotations gets the warning bpf-maps-emptied until these pods are gone.
+//
 // [Build a product]: https://github.com/cnikit/cnikit/blob/main/docs/sdk/build-a-product.md
 // [Write an extension]: https://github.com/cnikit/cnikit/blob/main/docs/sdk/write-an-extension.md
 package extensions
@@ -47,6 +51,7 @@ import (
 
 	"github.com/cilium/ebpf"
 
+	"github.com/cnikit/cnikit/cni/remote/server"
 	"github.com/cnikit/cnikit/datapath"
 	"github.com/cnikit/cnikit/datapath/attach"
 	"github.com/cnikit/cnikit/datapath/extension"
@@ -121,6 +126,10 @@ type Host struct {
 	own        ownCode // set by start
 	shared     *sharedMaps
 	hasFeature atomic.Bool // Feature has been called
+
+	// earlierPods ran before this agent, and have no annotations in their records. They are read in start, because
+	// the record of a new pod can appear before the maps do.
+	earlierPods []server.Attachment
 
 	host       atomic.Pointer[extension.Host]        // nil while this node cannot run one
 	registered atomic.Pointer[[]extension.Extension] // the last list of the source; nil: unknown
@@ -300,6 +309,10 @@ func (x *Host) start(n *agent.Node) (_ agent.Hooks, err error) {
 	}
 	if !x.on() {
 		return agent.Hooks{Run: func(ctx context.Context) error { return removeEntrypoints(ctx, x.config) }}, nil
+	}
+
+	if x.opts.hasCode() {
+		x.earlierPods, _ = x.unrestorablePods() // The replay reports a damaged record.
 	}
 
 	var source extension.Source

@@ -112,7 +112,8 @@ func (x *Host) followHazards(ctx context.Context, host *extension.Host) {
 		x.node.Warn(programsDir, x.restoreMaps(ctx))
 		s := host.Status()
 		found := slices.Concat(idle.findings(s, x.places(), time.Now()), x.lostEntrypoints(s),
-			x.podsWithoutHooks(ctx, s, bare), x.programAhead(s), x.ownCgroup(), x.bandwidthConflict(x.node.Conflist()))
+			x.podsWithoutHooks(ctx, s, bare), x.programAhead(s), x.ownCgroup(), x.bandwidthConflict(x.node.Conflist()),
+			x.emptiedMaps())
 		if before := x.hazards.Swap(&found); before == nil || !slices.Equal(*before, found) {
 			x.node.Refresh()
 		}

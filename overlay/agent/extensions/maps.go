@@ -144,6 +144,10 @@ func (x *Host) keepMaps(ctx context.Context) (err error) {
 	}
 	defer func() { err = errors.Join(err, a.Close()) }()
 
+	if a.Active() == nil && x.shared.loaded() == nil {
+		x.noteEmptyMaps()
+	}
+
 	open, err := x.loadMaps(a)
 	if err != nil && x.shared.loaded() != nil {
 		return err // the maps are in force, and the next call pins them
@@ -238,7 +242,7 @@ func sameLayout(a *attach.Attachment, name string, want *ebpf.MapSpec, m *ebpf.M
 // container reaches through another mount of the node's /sys/fs/bpf.
 //
 // The pin is missing until the agent has loaded its code, and while it refuses a release that would misread the map.
-// A release may replace it, so open it for each use.
+// A release may replace it, so open it for each use. What a plugin writes there is lost with the pins.
 func MapPath(network, name string) string {
 	return path.Join(defaultBPFDir(network), mapsDir, pinName(name))
 }
