@@ -1,5 +1,5 @@
-// Command metered-network is a pod network in one executable: a VXLAN agent, an eBPF hook that counts each pod's bytes,
-// and a chained plugin that takes a quota from the pod's annotation. Extensions can add hooks of their own.
+// Command metered-network is a pod network in one executable: a VXLAN agent, an eBPF hook that holds each pod to the
+// quota in its annotation, and a chained plugin that tunes TCP in those pods. Extensions can add hooks of their own.
 // docs/sdk/build-a-product.md explains it.
 package main
 
@@ -42,21 +42,22 @@ func main() {
 			{Owner: name, Name: "meter", Entrypoint: "to_pod", Kind: datapath.Pre, Collection: code, Program: "meter"},
 		},
 	})
-	quota := agent.ChainedPlugin{
-		Type:         name + "-quota",
-		Handler:      quotaPlugin().Handler(),
+	retries := agent.ChainedPlugin{
+		Type:         name + "-retries",
+		Handler:      retriesPlugin().Handler(),
 		Capabilities: []string{"io.kubernetes.cri.pod-annotations"},
-		Config:       quotaConfig{Map: extensions.MapPath(name, name+"/quotas")},
+		Config:       retriesConfig{Retries: 6},
 	}
 
 	cluster := &kube.Cluster{AnnotationPrefix: "example.com", AgentSelector: "app.kubernetes.io/name=" + name}
 	agent.Main(agent.Config{
-		Program:     name,
-		Network:     name,
-		Backend:     backend,
-		Plugins:     plugins.For(name),
-		Conflist:    agent.Conflist{Chain: []agent.ChainedPlugin{quota}},
-		Executables: agent.Executables{Dir: "/opt/cni/bin"},
+		Program:        name,
+		Network:        name,
+		Backend:        backend,
+		Plugins:        plugins.For(name),
+		Conflist:       agent.Conflist{Chain: []agent.ChainedPlugin{retries}},
+		PodAnnotations: []string{annotation},
+		Executables:    agent.Executables{Dir: "/opt/cni/bin"},
 		Features: []agent.Feature{
 			cluster.Feature(), policies.Feature(cluster, policies.Options{}), prometheus.Feature(),
 			hooks.Feature(), meterFeature(hooks),

@@ -12,6 +12,7 @@ import (
 	"github.com/stretchr/testify/require"
 
 	"github.com/cnikit/cnikit/cni/cnitest"
+	"github.com/cnikit/cnikit/cni/netif"
 	"github.com/cnikit/cnikit/datapath"
 	"github.com/cnikit/cnikit/datapath/datapathtest"
 	"github.com/cnikit/cnikit/datapath/extension"
@@ -50,6 +51,19 @@ func TestQuota(t *testing.T) {
 	require.NoError(t, err)
 	require.Regexp(t, `shop/limited +(1[89]\d\d\d|20000)\n`, status)
 
+	// Without the pins, the counter starts again, and the quota comes from the pod's record.
+	nodes[0].Kill()
+	require.NoError(t, os.RemoveAll(nodes[0].Path("/sys/fs/bpf/cnikit-"+name)))
+	nodes[0].Start(flags...)
+	limited.Reach(server)
+	for sent := 0; answers(t, limited, server); sent++ {
+		require.Less(t, sent, 10)
+	}
+
+	// The chained plugin has tuned only the pod with a quota.
+	require.Equal(t, "6", retries(t, limited))
+	require.NotEqual(t, "6", retries(t, free))
+
 	limited.Delete()
 	quotas, err := ebpf.LoadPinnedMap(nodes[0].Path(extensions.MapPath(name, name+"/quotas")), nil)
 	require.NoError(t, err)
@@ -76,6 +90,16 @@ func TestObjectIsCurrent(t *testing.T) {
 
 func withQuota(quota string) map[string]any {
 	return map[string]any{"io.kubernetes.cri.pod-annotations": map[string]string{annotation: quota}}
+}
+
+func retries(t *testing.T, pod *overlaytest.Pod) string {
+	ns, err := netif.Open(pod.Path())
+	require.NoError(t, err)
+	defer ns.Close()
+
+	value, err := ns.Sysctl("net.ipv4.tcp_retries2")
+	require.NoError(t, err)
+	return value
 }
 
 // answers sends one echo request of 1,000 bytes.

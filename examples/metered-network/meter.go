@@ -15,7 +15,7 @@ import (
 	"github.com/cnikit/cnikit/overlay/agent/extensions"
 )
 
-// A meter keeps a counter for each pod, and shows the counters in the status command.
+// A meter keeps a counter and a quota for each pod, and shows the counters in the status command.
 type meter struct {
 	hooks *extensions.Host
 	pods  sync.Map // "namespace/name" by link index
@@ -33,6 +33,9 @@ func (m *meter) podAdded(ctx context.Context, pod server.Attachment) error {
 	link := uint32(pod.LinkIndex)
 	m.pods.Store(link, pod.PodNamespace+"/"+pod.PodName)
 
+	if err := m.setQuota(ctx, pod); err != nil {
+		return err
+	}
 	return m.withMap(ctx, "usage", func(usage *ebpf.Map) error {
 		return ignore(ebpf.ErrKeyExist, usage.Update(link, uint64(0), ebpf.UpdateNoExist))
 	})
