@@ -85,7 +85,7 @@ func (c Client) Notices() cni.Handler { return service{c, wire.Notices} }
 
 // WithMTU wraps h so that an ADD gets the agent's MTU in the "mtu" key. The configuration is left alone if
 // it already has an MTU or "agent": {"skipMTU": true}, if neither the client nor "agent" names a socket, or
-// if the agent does not serve an MTU.
+// if the agent does not serve an MTU. The ADD waits for an agent that is down or not ready.
 func (c Client) WithMTU(h cni.Handler) cni.Handler { return withMTU{c, h} }
 
 // withMTU is the handler of [Client.WithMTU].

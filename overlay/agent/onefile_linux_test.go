@@ -38,6 +38,9 @@ func runProgram() {
 	if strings.HasPrefix(filepath.Base(os.Args[0]), chainProgram) {
 		runChainProgram()
 	}
+	if filepath.Base(os.Args[0]) == askingProgram {
+		runAskingProgram()
+	}
 
 	acme := ptp.Plugin()
 	acme.Delegates = cni.Executors{cni.Builtin{"acme-ipam": plugin.Plugin().Handler()}, cni.Exec{}}

@@ -133,6 +133,10 @@ func (a *agent) servePlugins(ctx context.Context) error {
 		},
 	}
 
+	if o.Secondary { // Leases and records belong to the pod network.
+		s.IPAM, s.Notices = nil, nil
+	}
+
 	run := func(ctx context.Context) error {
 		defer restored()
 		return s.Run(ctx)
@@ -265,6 +269,11 @@ func (a *agent) keepsGate(h startedFeature) bool {
 // skippedHooks names the features whose pod hooks the plugins skip. The agent does not switch notices on for them,
 // because every new pod would then depend on it.
 func (a *agent) skippedHooks() (found reconcile.Findings) {
+	fix := "set -serve=notices, or set Config.Serve.Notices in the program"
+	if a.opts.Secondary {
+		fix = "remove them, because a secondary agent gets no notices; its plugin can ask it through Hooks.Answers"
+	}
+
 	for _, h := range a.hooks {
 		var message string
 		switch serve := a.opts.Serve; {
@@ -280,8 +289,7 @@ func (a *agent) skippedHooks() (found reconcile.Findings) {
 
 		if message != "" {
 			found = append(found, reconcile.Finding{
-				Code: codes.PodHooksSkipped, Subject: h.node.name, Message: h.node.name + ": " + message,
-				Fix: "set -serve=notices, or set Config.Serve.Notices in the program",
+				Code: codes.PodHooksSkipped, Subject: h.node.name, Message: h.node.name + ": " + message, Fix: fix,
 			})
 		}
 	}

@@ -1,14 +1,15 @@
 // Package server lets a node agent serve the plugins that use [github.com/cnikit/cnikit/cni/remote]. The [guide] shows
 // both sides.
 //
-// [Serve] runs a whole plugin in the agent. A [Server] can also assign addresses, report MTU and readiness, and receive
-// [Notices] of attachments, for plugins that configure the namespaces themselves.
+// [Serve] runs a whole plugin in the agent. A [Server] can also assign addresses, report MTU and readiness, receive
+// [Notices] of attachments and give an [Answer] to a query, for plugins that configure the namespaces themselves.
 //
 // # Order
 //
 // Requests run concurrently, and a handler that panics or hangs affects only its attachment and the GC of its network.
 // Requests for one attachment run one after the other, and a GC runs alone in its network. These rules also hold when a
-// plugin is killed: the context of its request ends, and the next request waits until the handler has returned.
+// plugin is killed: the context of its request ends, and the next request waits until the handler has returned. A
+// question names no attachment, so it waits for no other request.
 //
 // [Notices].Added returns before the conflist's next plugin runs. Removed runs before the addresses are released,
 // except with dhcp, which needs the link to release its lease.
