@@ -59,7 +59,7 @@ func (n bpfNode) list() string {
 
 func newChainedNode(t *testing.T) bpfNode {
 	t.Parallel()
-	cnitest.Need(t, "bpf")
+	cnitest.Need(t, "bpf", "vxlan")
 	return bpfNode{overlaytest.Nodes(t, 1, cnitest.Build(t, "./testdata/chained"))[0], t, "chained"}
 }
 
@@ -86,6 +86,7 @@ func TestMapsThatStartEmptyBesideRunningPodsAreReported(t *testing.T) {
 }
 
 func TestEmptyMapsAfterARebootAreNoLoss(t *testing.T) {
+	testenv.Long(t)
 	n := newChainedNode(t)
 	n.start()
 	pod := n.AddPod("shop/web")
@@ -108,6 +109,7 @@ func TestEmptyMapsAfterARebootAreNoLoss(t *testing.T) {
 }
 
 func TestOnlyPodsWithoutRecordedAnnotationsLoseTheirEntries(t *testing.T) {
+	testenv.Long(t)
 	n := newChainedNode(t)
 	n.start("-annotated")
 	n.addAnnotated("shop/limited", "example.com/limit", "1")
@@ -138,14 +140,14 @@ func TestUpgradeAndRollbackOfTheMeteredNetwork(t *testing.T) {
 	current := cnitest.Build(t, "../../../examples/metered-network")
 
 	n := bpfNode{overlaytest.Nodes(t, 1, released)[0], t, "metered"}
-	run := func(program string) {
+	run := func(program string, flags ...string) {
 		n.Program = program
-		n.start("-source=file", "-extension-link")
+		n.start(append(flags, "-source=file", "-extension-link")...)
 	}
 	run(released)
 	server := n.AddPod("shop/server")
 	addLimited := func(name string) *overlaytest.Pod {
-		pod := n.addAnnotated(name, "example.com/quota-bytes", "10000")
+		pod := n.addAnnotated(name, "example.com/quota-bytes", "5000")
 		pod.Reach(server)
 		return pod
 	}
@@ -155,7 +157,7 @@ func TestUpgradeAndRollbackOfTheMeteredNetwork(t *testing.T) {
 			if _, err := pod.Ping(t.Context(), cnitest.Ping{To: server.IPs[0], Size: 1000, Timeout: time.Second}); err != nil {
 				return
 			}
-			require.Less(t, sent, 5)
+			require.Less(t, sent, 3)
 		}
 	}
 
@@ -181,15 +183,26 @@ func TestUpgradeAndRollbackOfTheMeteredNetwork(t *testing.T) {
 
 	young := addLimited("shop/young")
 	deleteYoung := deleter(young)
+
+	// An empty -bin-dir leaves the plugins of the other release in place.
 	n.Stop()
-	run(released)
+	run(released, "-bin-dir=")
 	requireLimited(young)
 	assert.Contains(t, n.status(), "shop/young", "the older release replays the record")
+	requireLimited(addLimited("shop/of-new-plugins"))
+
+	n.Stop()
+	run(released)
+	n.Stop()
+	run(current, "-bin-dir=")
+	mixed := addLimited("shop/of-old-plugins")
 
 	n.killAndLosePins()
 	run(current)
-	young.Reach(server)
-	requireLimited(young)
+	for _, pod := range []*overlaytest.Pod{young, mixed} {
+		pod.Reach(server)
+		requireLimited(pod)
+	}
 
 	n.Stop()
 	run(released)

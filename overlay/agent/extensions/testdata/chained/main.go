@@ -12,7 +12,7 @@ import (
 	"github.com/cnikit/cnikit/examples/bridge-vxlan/plugins"
 	"github.com/cnikit/cnikit/overlay/agent"
 	"github.com/cnikit/cnikit/overlay/agent/extensions"
-	"github.com/cnikit/cnikit/overlay/routed"
+	"github.com/cnikit/cnikit/overlay/vxlan"
 )
 
 const name = "chained"
@@ -47,7 +47,7 @@ func main() {
 		},
 	}
 
-	backend, err := routed.New(routed.Config{})
+	backend, err := vxlan.New(vxlan.Config{Masqueraded: true})
 	if err != nil {
 		panic(err)
 	}
