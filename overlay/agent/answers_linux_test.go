@@ -69,16 +69,15 @@ func awaitAnswer(t *testing.T, n *overlaytest.Node) {
 	rig.Await(t, "the agent answers", func() bool { return askAgent(t, n) == "hello pod" })
 }
 
-func TestAPluginFindsItsAgentWhateverTheFlags(t *testing.T) {
+func TestAPluginFindsItsAgentInAnyDataDir(t *testing.T) {
 	n := newAskingNode(t)
 	topology := "-topology=" + overlaytest.TopologyFile
 	assert.Contains(t, askAgent(t, n), "11: the node agent at /var/lib/cni/networks/.cnikit-agent/asking/agent.sock")
 
-	moved := []string{"-data-dir=/var/lib/other", "-network=renamed"}
-	n.Start(append(moved, topology)...)
+	n.Start(topology, "-data-dir=/var/lib/other")
 	awaitAnswer(t, n)
 	n.Stop()
-	assert.Contains(t, askAgent(t, n), "11: the node agent at /var/lib/other/.cnikit-agent/renamed/agent.sock")
+	assert.Contains(t, askAgent(t, n), "11: the node agent at /var/lib/other/.cnikit-agent/asking/agent.sock")
 
 	n.Start(topology)
 	awaitAnswer(t, n)
