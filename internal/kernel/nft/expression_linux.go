@@ -52,8 +52,13 @@ func Has(f Field, bits uint32) Expr { return testBits(f, bits, unix.NFT_CMP_NEQ)
 // Lacks is the opposite of [Has].
 func Lacks(f Field, bits uint32) Expr { return testBits(f, bits, unix.NFT_CMP_EQ) }
 
-// Differs matches a field that has another value in some of the bits.
-func Differs(f Field, bits, value []byte) Expr {
+// BitsAre matches a field that has a value after it is masked with the bits.
+func BitsAre(f Field, bits, value []byte) Expr {
+	return slices.Concat(load(f), mask(register, bits), compare(unix.NFT_CMP_EQ, value))
+}
+
+// BitsAreNot is the opposite of [BitsAre].
+func BitsAreNot(f Field, bits, value []byte) Expr {
 	return slices.Concat(load(f), mask(register, bits), compare(unix.NFT_CMP_NEQ, value))
 }
 

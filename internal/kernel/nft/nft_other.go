@@ -65,7 +65,9 @@ func Between(_ Field, _, _ []byte) Expr { return nil }
 
 func Has(Field, uint32) Expr { return nil }
 
-func Differs(_ Field, _, _ []byte) Expr { return nil }
+func BitsAre(_ Field, _, _ []byte) Expr { return nil }
+
+func BitsAreNot(_ Field, _, _ []byte) Expr { return nil }
 
 func LacksSYN() Expr { return nil }
 

@@ -11,6 +11,7 @@ import (
 	"github.com/stretchr/testify/require"
 	"golang.org/x/sys/unix"
 
+	"github.com/cnikit/cnikit/internal/inet"
 	"github.com/cnikit/cnikit/internal/test/rig"
 )
 
@@ -120,4 +121,83 @@ func TestASegmentIsClosed(t *testing.T) {
 			})
 		}
 	}
+}
+
+// A pod outlives its segment's bridge.
+func TestAPortWithoutABridgeLeadsNowhere(t *testing.T) {
+	s := newSite(t, ipv4)
+	s.a.addSegment(red)
+	s.a.IP("link del " + bridgeOf(red))
+	mac := s.a.Link("veth200").Attrs().HardwareAddr
+
+	probes := map[string]probe{}
+	for to, addr := range map[*rig.Host]string{s.a.Host: underlayIP(ipv4, 1), s.outside: underlayIP(ipv4, 9)} {
+		etherType, packet := datagram(tenantIP(ipv4, 1), addr, 9000, secret)
+		probes[addr] = receives(to, 9000, func() { sendFrame(s.a.pods[red], mac, etherType, packet) })
+	}
+	s.closes(probes)
+}
+
+func TestNeitherConntrackNorServicesSeeASegment(t *testing.T) {
+	s := newSite(t, ipv4)
+	s.filterBridges(true)
+	s.start()
+	pods := s.addPrimary("cni0")
+	for family := range 2 {
+		s.a.addService(tenantIP(family, 2), 9000, podIP(family, 1, 2), 9000)
+		for _, size := range []int{1, 3000} {
+			rig.Await(t, "a datagram arrives", reaches(s.a.pods[blue], s.b.pods[blue], tenantIP(family, 2), 9000, size))
+			require.False(t, reaches(s.a.pods[blue], pods[0], tenantIP(family, 2), 9000, size)())
+		}
+	}
+
+	for _, n := range s.nodes() {
+		flows := n.Run("conntrack -L -p udp -f ipv4; conntrack -L -p udp -f ipv6")
+		require.NotContains(t, flows, "dport=9000")
+		require.NotContains(t, flows, fmt.Sprint("dport=", port))
+	}
+}
+
+// Conntrack tells the fragments of two datagrams apart only by their addresses and their ID.
+func TestTheFragmentsOfTwoTenantsStayApart(t *testing.T) {
+	s := newSite(t, ipv4)
+	s.filterBridges(true)
+	s.addPrimary("")
+	for _, n := range s.nodes() {
+		n.addSegment(red)
+	}
+
+	id := 0
+	fragment := func(from, to int) []byte {
+		_, whole := datagram(tenantIP(ipv4, 1), tenantIP(ipv4, 2), 9000, slices.Concat(make([]byte, 8), secret, []byte{0}))
+		header := whole[:20]
+		copy(header[2:], slices.Concat(be16(20+to-from), be16(id), be16(from/8)))
+		if from == 0 {
+			header[6] |= 0x20 // More fragments follow.
+		}
+		copy(header[10:], be16(0))
+		copy(header[10:], be16(int(inet.Checksum(header))))
+		return slices.Concat(header, whole[20+from:20+to])
+	}
+
+	s.closes(map[string]probe{"red completes blue's datagram": receives(s.b.pods[red], 9000, func() {
+		id++
+		sendFrame(s.a.pods[blue], podMAC(2), be16(unix.ETH_P_IP), fragment(16, 32))
+		sendFrame(s.a.pods[red], podMAC(2), be16(unix.ETH_P_IP), fragment(0, 16))
+	})})
+}
+
+func TestTheHostsRejectionsCarryNothingOut(t *testing.T) {
+	s := newSite(t, ipv4)
+	s.filterBridges(true)
+	s.a.nft("table inet host { chain forward { type filter hook forward priority 0; udp dport 9001 reject; }; }")
+
+	probes := map[string]probe{}
+	for family, protocol := range []int{unix.ETH_P_IP, unix.ETH_P_IPV6} {
+		etherType, packet := datagram(underlayIP(family, 9), tenantIP(family, 2), 9001, secret)
+		probes[underlayIP(family, 9)] = hears(s.outside, protocol, hasSecret, func() {
+			sendFrame(s.a.pods[blue], podMAC(2), etherType, packet)
+		})
+	}
+	s.closes(probes)
 }

@@ -9,6 +9,7 @@ import (
 	"net/netip"
 	"os"
 	"slices"
+	"syscall"
 	"testing"
 	"time"
 
@@ -142,7 +143,7 @@ func (n *node) start(c segmentrules.Config) {
 	require.NoError(n.T, err)
 
 	require.NoError(n.T, n.rules.SetTopology(overlay.Topology{Self: &n.peer, Peers: []overlay.Peer{n.other.peer}}))
-	options := reconcile.Options{Targets: n.rules.Targets(), BackoffMin: 5 * time.Millisecond}
+	options := reconcile.Options{Targets: n.rules.Targets(), BackoffMin: 5 * time.Millisecond, HoldFor: time.Millisecond}
 	n.engine, n.stop = rig.Start(n.T, options, n.rules.Watch)
 	n.settle()
 }
@@ -168,8 +169,14 @@ func (n *node) drops() segmentrules.Drops {
 // listen opens a UDP socket for both families. The test should close it as soon as it has its answer.
 func listen(h *rig.Host, port int) (conn *net.UDPConn) {
 	h.T.Helper()
-	h.In(func() (err error) {
-		conn, err = net.ListenUDP("udp", &net.UDPAddr{Port: port})
+
+	// A process that another test is starting may still hold a copy of the last socket with this port.
+	reuse := net.ListenConfig{Control: func(_, _ string, c syscall.RawConn) error {
+		return c.Control(func(fd uintptr) { _ = unix.SetsockoptInt(int(fd), unix.SOL_SOCKET, unix.SO_REUSEADDR, 1) })
+	}}
+	h.In(func() error {
+		opened, err := reuse.ListenPacket(h.T.Context(), "udp", fmt.Sprint(":", port))
+		conn, _ = opened.(*net.UDPConn)
 		return err
 	})
 	h.T.Cleanup(func() { _ = conn.Close() })

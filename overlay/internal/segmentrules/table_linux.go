@@ -3,7 +3,6 @@ package segmentrules
 import (
 	"encoding/binary"
 	"net/netip"
-	"slices"
 
 	"golang.org/x/sys/unix"
 
@@ -65,6 +64,11 @@ func newTable(conn *nft.Conn, c Config, own []netip.Addr) *table {
 		input := t.Chain("input", nft.Filter(nft.Input, beforeDefragmentation))
 		input.Rule(dropFromSegments, t.fromSegment(), nft.Drop())
 
+		// If a rule of the host rejected a bridged frame, the ICMP error would carry it through the node's routes. The inet
+		// table comes too late to prevent that, because br_netfilter restores the type of an ordinary frame.
+		prerouting := t.Chain("prerouting", nft.Filter(nft.Prerouting, beforeDefragmentation))
+		prerouting.Rule("do not answer segments", t.fromSegment(), unanswerable())
+
 	case arp:
 		t.Chain("input", nft.Filter(arpInput, ruleset.PriorityFilter)).Rule(dropFromSegments, t.fromSegment(), nft.Drop())
 		t.Chain("output", nft.Filter(arpOutput, ruleset.PriorityFilter)).Rule(dropToSegments, t.toSegment(), nft.Drop())
@@ -76,16 +80,13 @@ func newTable(conn *nft.Conn, c Config, own []netip.Addr) *table {
 // datagrams of nodes.
 func (t *table) prerouting() {
 	c := t.Chain("prerouting", nft.Filter(nft.Prerouting, beforeDefragmentation))
-	c.Rule("pass other packets", t.otherPort(), nft.IsNot(nft.InGroup, t.group...), nft.Accept())
+	c.Rule("do not track or route segments", t.fromSegment(), nft.NoTrack(), unanswerable(), nft.Accept())
 
-	// A bridge forwards by the MAC address alone. IP neither routes nor answers a packet that is for another host.
-	c.Rule("do not track or route segments", t.fromSegment(),
-		nft.NoTrack(), nft.Assign(nft.PacketType, unix.PACKET_OTHERHOST), nft.Accept())
-
+	c = t.forPort(c)
 	checkLink, approve := t.Chain("check_link", nft.Hook{}), t.Chain("approve", nft.Hook{})
 	for _, own := range t.own {
 		f := ruleset.Families()[ruleset.FamilyOf(own)]
-		c.Rule("check datagrams of nodes", f.Only(), t.toPort(), nft.Is(f.Dest, own.AsSlice()...),
+		c.Rule("check datagrams of nodes", f.Only(), isUDP(), nft.Is(f.Dest, own.AsSlice()...),
 			nft.In(nodesSet+f.Name, f.Source), nft.Goto(checkLink.Name))
 	}
 
@@ -102,7 +103,7 @@ func (t *table) prerouting() {
 	// Only a first fragment has the port. If it were untracked, it would miss the others in conntrack's reassembly.
 	ipv4, ipv6 := ruleset.Families()[0].Only(), ruleset.Families()[1].Only()
 	approve.Rule("approve", nft.Assign(nft.Priority, binary.NativeEndian.AppendUint32(nil, approved)...))
-	approve.Rule("IPv4 fragments", ipv4, nft.Differs(nft.Fragment4, []byte{0x3f, 0xff}, []byte{0, 0}), nft.Accept())
+	approve.Rule("IPv4 fragments", ipv4, nft.BitsAreNot(nft.Fragment4, []byte{0x3f, 0xff}, []byte{0, 0}), nft.Accept())
 	approve.Rule("IPv6 fragments", ipv6, nft.IsNot(nft.NextHeader, unix.IPPROTO_UDP), nft.Accept())
 	approve.Rule("keep host ports and Services from datagrams of nodes", nft.NoTrack())
 }
@@ -111,30 +112,30 @@ func (t *table) prerouting() {
 // NAT, so a reply for a masqueraded pod that uses the same port number doesn't get here.
 func (t *table) input() {
 	c := t.Chain("input", nft.Filter(nft.Input, afterIPVS))
-	c.Rule("pass other packets", t.otherPort(), nft.IsNot(nft.InGroup, t.group...), nft.Accept())
 	c.Rule(dropFromSegments, t.fromSegment(), nft.Drop())
+
+	c = t.forPort(c)
 	c.Rule("pass datagrams of nodes",
 		nft.Is(nft.Priority, binary.NativeEndian.AppendUint32(nil, approved)...), nft.Accept())
 
 	// These are separate rules, because the kernel abandons a rule if the set is full.
 	for _, f := range ruleset.Families() {
-		c.Rule("record the sender", f.Only(), t.toPort(), nft.Remember(refusedSet+f.Name, f.Source))
+		c.Rule("record the sender", f.Only(), isUDP(), nft.Remember(refusedSet+f.Name, f.Source))
 	}
-	c.Rule(dropSenders, t.toPort(), nft.Drop())
+	c.Rule(dropSenders, isUDP(), nft.Drop())
 }
 
 // forward drops what the node would route into a segment, or to the port of another node. That node could not tell a
 // masqueraded pod from this one. Replies get no exception, because a pod can choose what they carry.
 func (t *table) forward() {
 	c := t.Chain("forward", nft.Filter(nft.Forward, ruleset.PriorityRaw))
-	c.Rule("pass other packets", t.otherPort(), nft.IsNot(nft.OutGroup, t.group...), nft.Accept())
-	c.Rule("pass bridged frames", t.fromSegment(), t.toSegment(), nft.Accept())
-	c.Rule(dropToSegments, t.toSegment(), nft.Drop())
+	c.Rule(dropToSegments, t.toSegment(), nft.IsNot(nft.InGroup, t.group...), nft.Drop())
 
-	// The frames of another network's segments reach no node, whatever their addresses are.
+	// The frames within a segment of any network reach no node, whatever their addresses are.
+	c = t.forPort(c)
 	for _, f := range ruleset.Families() {
-		c.Rule(dropSenders, f.Only(), t.toPort(), nft.In(nodesSet+f.Name, f.Dest), ruleset.NoSegment(nft.OutGroup),
-			nft.Drop())
+		toNode := nft.In(nodesSet+f.Name, f.Dest)
+		c.Rule(dropSenders, f.Only(), isUDP(), toNode, ruleset.OfNoSegment(nft.OutGroup), nft.Drop())
 	}
 }
 
@@ -142,16 +143,16 @@ func (t *table) forward() {
 // of the tunnel would take an entry. IPVS passes the packets of pods to this hook instead of forward.
 func (t *table) output() {
 	c := t.Chain("output", nft.Filter(nft.Output, beforeDefragmentation))
-	c.Rule("pass other packets", t.otherPort(), nft.IsNot(nft.OutGroup, t.group...), nft.Accept())
 	c.Rule(dropToSegments, t.toSegment(), nft.Drop())
 
+	c = t.forPort(c)
 	for _, own := range t.own {
 		f := ruleset.Families()[ruleset.FamilyOf(own)]
-		c.Rule("do not track this node's datagrams", f.Only(), t.toPort(), nft.Is(f.Source, own.AsSlice()...),
+		c.Rule("do not track this node's datagrams", f.Only(), isUDP(), nft.Is(f.Source, own.AsSlice()...),
 			nft.In(nodesSet+f.Name, f.Dest), nft.NoTrack(), nft.Accept())
 	}
 	for _, f := range ruleset.Families() {
-		c.Rule(dropSenders, f.Only(), t.toPort(), nft.In(nodesSet+f.Name, f.Dest), nft.Drop())
+		c.Rule(dropSenders, f.Only(), isUDP(), nft.In(nodesSet+f.Name, f.Dest), nft.Drop())
 	}
 }
 
@@ -159,9 +160,16 @@ func (t *table) fromSegment() nft.Expr { return nft.Is(nft.InGroup, t.group...) 
 
 func (t *table) toSegment() nft.Expr { return nft.Is(nft.OutGroup, t.group...) }
 
-func (t *table) toPort() nft.Expr {
-	return slices.Concat(nft.Is(nft.Protocol, unix.IPPROTO_UDP), nft.Is(nft.Port, t.port...))
+// forPort ends a base chain, and returns the chain that gets its packets to the port, of any protocol. The primary
+// network's packets thus fail two short tests and need no verdict. The kernel compares a port without a function call.
+func (t *table) forPort(base ruleset.Chain) ruleset.Chain {
+	c := t.Chain(base.Name+"_port", nft.Hook{})
+	base.Rule("check packets to the port", nft.Is(nft.Port, t.port...), nft.Goto(c.Name))
+	return c
 }
 
-// otherPort tests the port without the protocol, because the kernel compares two bytes without a function call.
-func (t *table) otherPort() nft.Expr { return nft.IsNot(nft.Port, t.port...) }
+func isUDP() nft.Expr { return nft.Is(nft.Protocol, unix.IPPROTO_UDP) }
+
+// unanswerable makes a packet look like a multicast frame, which IP neither routes nor answers with an error. A bridge
+// forwards by the MAC address alone, and the next link resets the type.
+func unanswerable() nft.Expr { return nft.Assign(nft.PacketType, unix.PACKET_MULTICAST) }
