@@ -218,6 +218,9 @@ func (t *table) excludePods(toNode, through ruleset.Chain) {
 		}
 	}
 
+	through.Rule("pass frames of layer 2 segments",
+		ruleset.OfSegment(nft.InGroup), ruleset.OfSegment(nft.OutGroup), nft.Return())
+
 	for _, c := range []ruleset.Chain{toNode, through} {
 		for _, link := range t.config.inside {
 			c.Rule("drop tunnel packets from "+link, arrivesOn(link), drop)

@@ -62,7 +62,8 @@
 //
 // For each link, the first matching rule decides whether it is in that set, called uplinks:
 //
-//   - No, if it is in [Config].Inside, is the backend's device, or has the network's alias.
+//   - No, if it is in [Config].Inside, is the backend's device, has the network's alias, or belongs to a segment of
+//     package overlay/agent/segments. The rules leave the frames within a segment alone.
 //   - Yes, if it is hardware, is the loopback, or has the node's address.
 //   - No, if one of its ports has the alias, or if it has an address in one of the node's pod CIDRs.
 //   - No, if it has no global address and is a bridge without ports, or a veth, netkit or tap that is down.

@@ -14,17 +14,24 @@ const (
 	maxOwnAddresses = 65535 // with IPVS, the host has the address of each Service
 )
 
+// forgedChain gets the packets that have a pod's address but come from another link.
+const forgedChain = "forged_pods"
+
 // statusDNAT is the conntrack status bit IPS_DST_NAT.
 const statusDNAT = 1 << 5
 
 // excludeForgedPods drops packets that have a pod's address, but come neither from a sealed tunnel nor from that pod's
 // link. It runs before DNAT, for the node itself as for its pods, and trusts no link for being unknown.
 func (t *table) excludeForgedPods(prerouting, forward ruleset.Chain) {
-	check := t.Chain("pod_sources", nft.Hook{})
+	check, forged := t.Chain("pod_sources", nft.Hook{}), t.Chain(forgedChain, nft.Hook{})
 	if !t.config.sealed {
-		t.OmitEmpty(check)
+		t.OmitEmpty(check, forged)
 		return
 	}
+
+	forged.Rule("pass frames of layer 2 segments",
+		ruleset.OfSegment(nft.InGroup), nft.Is(nft.InLinkKind, nft.LinkName("bridge")...), nft.Accept())
+	forged.Rule(dropForgedPods, nft.Drop())
 
 	for _, link := range append([]string{"lo"}, t.config.inside...) {
 		check.Rule("pass packets from "+link, arrivesOn(link), nft.Accept())
@@ -41,7 +48,7 @@ func (t *table) excludeForgedPods(prerouting, forward ruleset.Chain) {
 			t.passUnmasqueraded(check, forward, i)
 		}
 	}
-	check.Rule(dropForgedPods, nft.Drop())
+	check.Rule("refuse the others", nft.Goto(forged.Name))
 }
 
 // podSources returns conditions, one of which matches if the source is a pod IP, even of an unknown node.
@@ -67,7 +74,7 @@ func (t *table) checkOwnPods(check ruleset.Chain, own netip.Prefix) {
 	}
 
 	check.Rule("pass packets of this node's pods", ofOwnPod, fromItsLink, nft.Accept())
-	check.Rule(dropForgedPods, ofOwnPod, nft.Drop())
+	check.Rule("refuse the others", ofOwnPod, nft.Goto(forgedChain))
 }
 
 // passUnmasqueraded accepts the packets that remote pods send outside of the tunnel with their own source: those to

@@ -6,6 +6,7 @@ import (
 	"net/netip"
 
 	"github.com/cnikit/cnikit/internal/kernel/nft"
+	"github.com/cnikit/cnikit/internal/kernel/ruleset"
 )
 
 // deny returns the verdict of a rule that denies a packet, in any chain of the path.
@@ -28,6 +29,10 @@ func (w packetPath) denialRules(c Config, passing func(family) string) []nft.Rul
 		rules = append(rules, rule("a pod to itself", nft.Accept(), f.only, nft.Has(nft.Status, viaService),
 			nft.In(f.hairpins(), f.source, f.dest)))
 	}
+
+	// A tenant's address may equal that of an isolated pod.
+	rules = append(rules, rule("frames of layer 2 segments", nft.Accept(),
+		ruleset.OfSegment(nft.InGroup), ruleset.OfSegment(nft.OutGroup)))
 
 	if c.Audit != nil {
 		rules = append(rules, w.auditRules(c, passing)...)

@@ -12,6 +12,7 @@ import (
 	"golang.org/x/sys/unix"
 
 	"github.com/cnikit/cnikit/internal/kernel/nft"
+	"github.com/cnikit/cnikit/internal/kernel/ruleset"
 	"github.com/cnikit/cnikit/overlay/internal/hostnet"
 	"github.com/cnikit/cnikit/reconcile"
 )
@@ -78,6 +79,7 @@ func (g *guard) layout(prefixSets map[prefixSet]bool) nft.Table {
 		nft.NewRule("encrypted", nft.Is(nft.OutLink, nft.LinkName(g.kernel.config.Device)...), nft.Accept()),
 	}
 
+	drop := slices.Concat(ruleset.OfNoSegment(nft.OutGroup), nft.Drop())
 	byName := func(a, b prefixSet) int { return cmp.Compare(a.name(), b.name()) } // "own" comes first
 	for _, s := range slices.SortedFunc(maps.Keys(prefixSets), byName) {
 		family := byte(unix.NFPROTO_IPV4)
@@ -92,10 +94,10 @@ func (g *guard) layout(prefixSets map[prefixSet]bool) nft.Table {
 		if s.own {
 			// If the route to a local pod is gone, its packets would follow the default route.
 			viaGateway := nft.NotIn(s.name(), nextHop.Prefix(s.bits))
-			rules = append(rules, nft.NewRule("no route to the pod", match, viaGateway, nft.Drop()))
+			rules = append(rules, nft.NewRule("no route to the pod", match, viaGateway, drop))
 			rules = append(rules, nft.NewRule("pods of this node", match, nft.Accept()))
 		} else {
-			rules = append(rules, nft.NewRule("never in clear", match, nft.Drop()))
+			rules = append(rules, nft.NewRule("never in clear", match, drop))
 		}
 	}
 

@@ -315,3 +315,13 @@ func TestPacketsForALocalPodStayOnTheNode(t *testing.T) {
 	w.linger()
 	assert.Zero(t, w.clear.Load())
 }
+
+func TestATenantMayUseTheAddressesOfPodsInItsSegment(t *testing.T) {
+	_, a, b := pair(t)
+	for _, text := range b.record.PodCIDRs {
+		cidr := netip.MustParsePrefix(text)
+		client, server := cidr.Addr().Next().Next(), cidr.Addr().Next().Next().Next()
+		tenants := a.Segment(fmt.Sprint(client, "/", cidr.Bits()), fmt.Sprint(server, "/", cidr.Bits()))
+		tenants[0].Reach(server)
+	}
+}

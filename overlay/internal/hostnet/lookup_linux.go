@@ -12,6 +12,7 @@ import (
 	"github.com/cnikit/cnikit/internal/inet"
 	"github.com/cnikit/cnikit/internal/kernel/netns"
 	"github.com/cnikit/cnikit/internal/kernel/nl"
+	"github.com/cnikit/cnikit/internal/segment"
 )
 
 // Routes reads the routes and addresses of the host during one check.
@@ -69,7 +70,8 @@ func (r *Routes) Addresses(index int) []nl.LinkAddr {
 	return r.addrs[index]
 }
 
-// Links returns all interfaces with their addresses.
+// Links returns the interfaces with their addresses. It omits those of layer 2 segments, which lead neither to pods of
+// the routed network nor to other hosts.
 func (r *Routes) Links(ctx context.Context) (all []Link, err error) {
 	view := nl.ViewOf(ctx)
 	links, err := view.Links(r.conn)
@@ -91,6 +93,9 @@ func (r *Routes) Links(ctx context.Context) (all []Link, err error) {
 	all = make([]Link, 0, len(links))
 	for _, l := range links {
 		a := l.Attrs()
+		if segment.IsGroup(a.Group) {
+			continue
+		}
 		all = append(all, Link{
 			Name: a.Name, Index: a.Index, Kind: l.Type(), Alias: a.Alias, Master: a.MasterIndex,
 			Up: a.Flags&net.FlagUp != 0, Addrs: global[a.Index],
