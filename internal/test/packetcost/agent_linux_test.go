@@ -77,9 +77,7 @@ func agents(flags ...string) func(*cluster) {
 		c.direct, c.offloads = slices.Contains(flags, directFlag), slices.Contains(flags, flowtableFlag)
 		var attach []func()
 		for _, n := range c.nodes {
-			dir, err := os.MkdirTemp("/run", "cnikit-cost-") // the agent refuses a status file elsewhere
-			require.NoError(c.t, err)
-			c.t.Cleanup(func() { _ = os.RemoveAll(dir) })
+			dir := c.runDir()
 			ended := c.startAgent(n, agent, dir, slices.Concat(chartFlags(), flags, strings.Fields(*agentFlag)))
 			attach = append(attach, func() {
 				c.await("an agent is ready", func() bool {
@@ -103,13 +101,25 @@ func agents(flags ...string) func(*cluster) {
 	}
 }
 
+// runDir returns a directory for an agent, which refuses a status file outside of /run.
+func (c *cluster) runDir() string {
+	dir, err := os.MkdirTemp("/run", "cnikit-cost-")
+	require.NoError(c.t, err)
+	c.t.Cleanup(func() { _ = os.RemoveAll(dir) })
+	return dir
+}
+
+// startAgent starts the agent of the primary network.
 func (c *cluster) startAgent(n *node, program, dir string, flags []string) (ended *atomic.Bool) {
-	in := func(name string) string { return filepath.Join(dir, name) }
 	kubeconfig := fakeapi.New(c.t, c.objects()...).Listen(n.ns.Do).Kubeconfig()
+	return c.startAnyAgent(n, program, dir,
+		append([]string{"-kubeconfig", kubeconfig, "-conf-dir", filepath.Join(dir, "conf")}, flags...))
+}
+
+func (c *cluster) startAnyAgent(n *node, program, dir string, flags []string) (ended *atomic.Bool) {
 	var log strings.Builder
 	command := n.ns.Command(c.t.Context(), program, append([]string{
-		"run", "-node", n.name(), "-kubeconfig", kubeconfig, "-http=",
-		"-conf-dir", in("conf"), "-data-dir", dir, "-status-file", in("status.json"),
+		"run", "-node", n.name(), "-http=", "-data-dir", dir, "-status-file", filepath.Join(dir, "status.json"),
 	}, flags...)...)
 	command.Stdout, command.Stderr = &log, &log
 	require.NoError(c.t, command.Start())

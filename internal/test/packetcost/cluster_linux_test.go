@@ -48,6 +48,8 @@ type node struct {
 	addr   netip.Addr
 	cidr   netip.Prefix
 	pods   []host
+
+	tenants []host // These are the pods of a layer 2 segment.
 }
 
 // A host is a node or a pod.
@@ -155,7 +157,7 @@ func (c *cluster) paths() []*path {
 	if c.offloads {
 		c.awaitOffload(all[0])
 	}
-	return all
+	return append(all, c.segmentPaths()...)
 }
 
 // awaitOffload waits until both nodes route less than half of the packets of a connection.

@@ -40,10 +40,12 @@ const (
 	nodesRow = "nodes"
 )
 
+const twinRow = "twin"
+
 func rows() []row {
 	return []row{
-		{baseRow, (*cluster).likeFlannel},
-		{"twin", (*cluster).likeFlannel}, // shows the error of the method
+		{baseRow, (*cluster).withPlainSegment},
+		{twinRow, (*cluster).likeFlannel}, // shows the error of the method
 		{"default", agents()},
 		{"ptp", agents(ptpFlag)},
 		{"isolated", isolated(agents())},
@@ -54,6 +56,7 @@ func rows() []row {
 		{"direct", agents(directFlag)},
 		{"direct-ptp", agents(directFlag, ptpFlag)},
 		{"direct-isolated-ptp", isolated(agents(directFlag, ptpFlag))},
+		{segmentsRow, (*cluster).withSegmentsAgent},
 		{nodesRow, func(*cluster) {}},
 	}
 }
@@ -169,8 +172,15 @@ func BenchmarkPacketInstructions(b *testing.B) {
 	testenv.Tool(b, "qemu-system-x86_64")
 	_, err := kernels.Find(guestKernel)
 	testenv.Need(b, "another kernel", err)
-	selectRows(b) // a mistake shows before the boot
-	programs(b)   // the guest does not build
+	for _, r := range selectRows(b) { // The guest does not build.
+		switch r.name {
+		case baseRow, twinRow:
+		case segmentsRow:
+			testenv.Build(b, segmentsProgram)
+		default:
+			programs(b)
+		}
+	}
 	ran, err := guest.Boot(b.Context(), b.TempDir(), guest.Options{
 		Kernel: guestKernel, Modules: []string{"br_netfilter"}, Host: true, Memory: 2048, Timeout: time.Hour,
 		Program: testenv.BuildTest(b), Args: []string{
@@ -215,6 +225,9 @@ func TestRowsCarryTraffic(t *testing.T) {
 			continue
 		}
 		require.Contains(t, measured, across+"/"+r.name)
+		if r.name == segmentsRow {
+			require.Subset(t, measured, []string{segmentAcross + "/" + r.name, segmentLocal + "/" + r.name})
+		}
 		if r.name != nodesRow {
 			require.Subset(t, measured, []string{service + "/" + r.name, local + "/" + r.name})
 		}

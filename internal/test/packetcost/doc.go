@@ -10,6 +10,9 @@
 // The agent and the plugins of this tree set them up with the chart's defaults, except in the rows that are the bounds.
 // Only the rows with "isolated" in their names have a policy.
 //
+// The row "segments" is the replica of flannel beside a secondary agent with one layer 2 segment. The places that begin
+// with "segment" compare that segment with a plain bridge and VXLAN device, which the row "flannel" has.
+//
 // One thread holds both ends of a connection. Virtual links deliver a packet inside the sender's system call, so the
 // CPU time of that thread is the cost of the whole path. The rows take turns in short rounds, and a figure is the
 // median of the rounds' ratios.
