@@ -2,14 +2,18 @@ package segmentrules_test
 
 import (
 	"fmt"
+	"net/netip"
 	"strings"
 	"testing"
 
 	"github.com/stretchr/testify/require"
+	"golang.org/x/sys/unix"
 
 	"github.com/cnikit/cnikit/internal/codes"
+	"github.com/cnikit/cnikit/internal/kernel/nft"
 	"github.com/cnikit/cnikit/internal/test/rig"
 	"github.com/cnikit/cnikit/internal/test/testenv"
+	"github.com/cnikit/cnikit/overlay"
 	"github.com/cnikit/cnikit/overlay/internal/segmentrules"
 	"github.com/cnikit/cnikit/reconcile"
 )
@@ -157,4 +161,59 @@ func TestASavedRulesetLoadsAndClosesTheSegments(t *testing.T) {
 			}
 		}
 	}
+}
+
+func TestSegmentsWorkBehindUFW(t *testing.T) {
+	testenv.Soak(t, "overlay")
+	testenv.RealRoot(t)
+	testenv.Tool(t, "ufw")
+	if !testenv.OwnMounts(t) {
+		return
+	}
+	s := newSite(t, ipv4)
+	s.filterBridges(true)
+
+	// The test's copy hides the machine's configuration.
+	config := t.TempDir()
+	s.b.Run("cp -a /etc/ufw/. " + config)
+	require.NoError(t, unix.Mount(config, "/etc/ufw", "", unix.MS_BIND, ""))
+	t.Cleanup(func() { _ = unix.Unmount("/etc/ufw", unix.MNT_DETACH) })
+	s.b.Run("ufw --force enable")
+
+	s.start()
+	s.cutsOff(ipv4)
+	found := s.b.findings()
+	require.Len(t, found, 1, s.b.Run("iptables-save"))
+	require.Equal(t, codes.FirewallDropsTunnel, found[0].Code)
+
+	s.b.Run("ufw allow 4799/udp")
+	s.works()
+	s.b.Run("ufw reload")
+	s.works()
+	s.b.settle()
+	require.Empty(t, s.b.findings())
+}
+
+// The devices wait for the essential target, so no segment exists on such a kernel.
+func TestAKernelThatLacksAModuleIsAFinding(t *testing.T) {
+	testenv.InGuest(t)
+	rules, err := segmentrules.New(segmentrules.Config{Network: network, Port: port, NetNS: rig.NewHost(t).Path()})
+	require.NoError(t, err)
+	self := overlay.Peer{Name: "node", Underlay: netip.MustParseAddr(underlayIP(ipv4, 1))}
+	require.NoError(t, rules.SetTopology(overlay.Topology{Self: &self}))
+	engine, _ := rig.Start(t, reconcile.Options{Targets: rules.Targets()}, rules.Watch)
+
+	// A guest that can load modules has nothing to refuse.
+	if nft.ProbeFIB() == nil {
+		require.NoError(t, rules.Describe().Obstacles())
+		rig.Settle(t, engine)
+		return
+	}
+
+	var finding reconcile.Finding
+	require.ErrorAs(t, rules.Describe().Obstacles(), &finding)
+	require.Equal(t, codes.KernelUnsupported, finding.Code)
+	rig.Await(t, "the target fails with the finding", func() bool {
+		return strings.Contains(fmt.Sprintf("%+v", engine.Status()), finding.Message)
+	})
 }

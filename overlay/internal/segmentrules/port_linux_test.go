@@ -255,6 +255,12 @@ func TestInGuests(t *testing.T) {
 	for _, kernel := range guest.Kernels(t) {
 		t.Run(kernel, func(t *testing.T) {
 			guest.Test(t, "^Test(IPVS|NodesMayRoute)", guest.Options{Kernel: kernel, Host: true})
+
+			modules := []string{"nf_tables", "nft_ct"}
+			if kernel == "6.1" || kernel == "6.12" { // Their nf_tables needs it, but modules.dep does not list it.
+				modules = append([]string{"crc32c_generic"}, modules...)
+			}
+			guest.Test(t, "^TestAKernelThatLacks", guest.Options{Kernel: kernel, Modules: modules})
 		})
 	}
 }

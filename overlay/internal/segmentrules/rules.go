@@ -65,7 +65,9 @@ func New(c Config) (*Rules, error) {
 		NetNS: c.NetNS, Owner: tablePrefix + ruleset.Short(c.Network, ruleset.MaxNetwork), Nodes: r.cluster.Nodes,
 		Bridges: segment.Of(c.Network).BridgePrefix(), AcceptsForward: !c.SkipAcceptForward,
 		Tunnel: hostfirewall.Tunnel{
-			Packets: overlay.Packets{Port: c.Port}, NeverTracked: true, TracksArriving: func() bool { return false },
+			// With a VNI, the sample packets get a source port, without which many rules cannot be evaluated.
+			Packets: overlay.Packets{Port: c.Port, VNI: 1}, NeverTracked: true,
+			TracksArriving: func() bool { return false },
 		},
 	})
 
