@@ -32,7 +32,8 @@ func (n *node) addSegment(t *testing.T, name string, edits ...any) map[string]an
 	attrs.Name = tenants.Bridge(name)
 	attrs.Group = tenants.Group()
 	attrs.HardwareAddr = []byte{2, 0, 0, 0, 0, 1}
-	require.NoError(t, n.Conn.AddLink(&netlink.Bridge{LinkAttrs: attrs}))
+	snooping := false // A bridge that snoops sends IGMP reports of its own.
+	require.NoError(t, n.Conn.AddLink(&netlink.Bridge{LinkAttrs: attrs, MulticastSnooping: &snooping}))
 
 	link := n.link(t, attrs.Name)
 	n.Sysctl("net/ipv6/conf/"+attrs.Name+"/disable_ipv6", "1")
