@@ -18,6 +18,7 @@ import (
 	"github.com/cnikit/cnikit/cni/netif"
 	"github.com/cnikit/cnikit/internal/codes"
 	"github.com/cnikit/cnikit/internal/kernel/nl"
+	"github.com/cnikit/cnikit/internal/segment"
 	"github.com/cnikit/cnikit/overlay"
 	"github.com/cnikit/cnikit/overlay/agent/internal/cli"
 	"github.com/cnikit/cnikit/overlay/agent/internal/host"
@@ -243,6 +244,9 @@ func (o *Observer) hostAddresses(
 		if !link.Up || link.Master != 0 || link.Kind == "vxlan" || link.Name == o.Bridge || link.Name == o.Device {
 			continue
 		}
+		if segment.IsBridge(link.Name, link.Group) { // It has no addresses, and a node may have a thousand of them.
+			continue
+		}
 		if _, ofPod := netif.ParseOwner(link.Alias); ofPod || o.isFormerBridge(link, links) {
 			continue
 		}
@@ -316,7 +320,8 @@ func (o *Observer) existingCIDRs(ns *netif.Namespace) []netip.Prefix {
 // of its pods, and gives each new pod a route.
 func (o *Observer) isFormerBridge(link netif.Link, all []netif.Link) bool {
 	uplink := func(port netif.Link) bool { return port.Master == link.Index && !port.Paired() }
-	if link.Kind != "bridge" || link.Name == o.Bridge || !link.Up || slices.ContainsFunc(all, uplink) {
+	isOtherBridge := link.Kind == "bridge" && link.Name != o.Bridge && !segment.IsBridge(link.Name, link.Group)
+	if !isOtherBridge || !link.Up || slices.ContainsFunc(all, uplink) {
 		return false
 	}
 
