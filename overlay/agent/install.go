@@ -74,6 +74,9 @@ func (o *options) validateInstall(podCIDRs []netip.Prefix) error {
 	if err := cli.Absolute("-bin-dir", o.Executables.Dir); err != nil {
 		return err
 	}
+	if o.Secondary && len(o.Plugins) == 0 {
+		return errors.New("Config.Plugins: is empty, so there is nothing to install; add your plugins, or omit this command")
+	}
 	if o.Secondary {
 		return cmp.Or(o.validateRole(), o.validateExecutables())
 	}

@@ -22,19 +22,22 @@ func (o *options) adaptToRole(p *cli.Program) {
 		}
 
 		p.Commands[i].Flags = func(f *cli.Flags) {
-			f.Omitted = primaryFlags(c.Name)
+			f.Omitted = o.omittedFlags(c.Name)
 			c.Flags(f)
 			f.Reword(secondaryUsage())
 		}
 	}
 }
 
-// primaryFlags returns the flags of a command that only the cluster's pod network has.
-func primaryFlags(command string) []string {
+// omittedFlags returns the flags of a command that mean nothing to a secondary agent.
+func (o *options) omittedFlags(command string) []string {
 	names := []string{
 		"conflist", "conf-dir", "network", "bridge", "plugin", "keep-plugin", "conflist-template", "bandwidth",
 		"disable-gc", "serve", "direct", "flannel", "masquerade", "keep-source", "translate-sources", "probe-interval",
 		"probe-peers", "gc-networks", "exclusive", "node-condition",
+	}
+	if o.Backend == nil { // One that a feature sets later gets the values of Config.Filter.
+		names = append(names, "source-filter", "track-tunnel", "tunnel-grace")
 	}
 	if command == "install" { // It has these only for the conflist.
 		names = append(names, "pod-cidrs", "mtu", "status-file", "device", "data-dir")

@@ -58,8 +58,9 @@ func TestASecondaryAgentRefusesTheSettingsOfThePodNetwork(t *testing.T) {
 
 	// These two need no node, and would change the files of cnikit-agent.
 	dir := t.TempDir()
+	taken := agent.Config{Network: "cnikit", Plugins: cni.Builtin{"tenants": handler}}
 	for _, args := range [][]string{{"install"}, {"uninstall", "-status-file=/not/below/run"}} {
-		_, out := executeAsSecondary(t, agent.Config{Network: "cnikit"}, append(args, "-bin-dir", dir)...)
+		_, out := executeAsSecondary(t, taken, append(args, "-bin-dir", dir)...)
 		assert.Contains(t, out, "Config.Network")
 	}
 }
@@ -69,7 +70,7 @@ func TestTheHelpOfASecondaryAgentOmitsThePodNetwork(t *testing.T) {
 	for _, command := range []string{"help", "run", "install", "uninstall", "status", "plan", "check", "gc", "ready"} {
 		code, out := executeAsSecondary(t, c, "help", command)
 		require.Zero(t, code, out)
-		assert.NotRegexp(t, `(?i)conflist|conf-dir|bridge|masquerad|flannel|loopback|pod.cidr|lease|9655|node is ready`, out)
+		assert.NotRegexp(t, `(?i)conflist|conf-dir|bridge|masquerad|flannel|loopback|pod.cidr|lease|source-filter|9655|node is ready`, out)
 	}
 
 	_, out := executeAsSecondary(t, c, "help", "run")
