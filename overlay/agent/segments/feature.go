@@ -69,7 +69,7 @@ func (s *Set) start(n *agent.Node) (agent.Hooks, error) {
 	return agent.Hooks{
 		Targets: slices.Concat(rules.Targets(), targets),
 		Run: func(ctx context.Context) error {
-			context.AfterFunc(ctx, s.kernel.close)
+			context.AfterFunc(ctx, s.kernel.close) // The context ends with the agent, and not with one call of Run.
 			return wait.Together(ctx, s.kernel.watch, func(ctx context.Context) error { return rules.Watch(ctx, n.Trigger) })
 		},
 		OnChange: func(change overlay.Change) {

@@ -233,6 +233,10 @@ func (k *kernel) applySegment(conn *hostnet.Conn, bridge string, want state, u u
 		err = k.writeFloodList(conn, &have, want.peers)
 	}
 
+	if err == nil && have.failure != nil { // An obstacle has gone, and only an observation ends its finding.
+		k.set.trigger(k.set.segments)
+	}
+
 	have.failure = err
 	if err == nil {
 		have.state = want
