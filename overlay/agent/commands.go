@@ -169,7 +169,9 @@ it frees the leases that have no interface.`,
 			if err := o.configure(ctx, f); err != nil {
 				return err
 			}
-			err := firstError(o.validateConflistName, o.validateCache, o.validateExecutables, o.gc.Validate, host.CheckPrivileges)
+			err := firstError(
+				o.validateConflistName, o.validateCache, o.validateExecutables, o.gc.Validate, host.CheckPrivileges,
+			)
 			if err != nil {
 				return err
 			}
