@@ -17,20 +17,8 @@ import (
 	"github.com/cnikit/cnikit/overlay/internal/tunnels"
 )
 
-// overhead is the size that the tunnel adds to an inner packet over IPv4: outer IPv4
-// (20), UDP (8) and VXLAN (8) headers and the inner Ethernet header (14), in bytes.
-const overhead = 50
-
 // minRouteProtocol follows the protocols of the kernel and the administrator.
 const minRouteProtocol = 5
-
-// overheadOver returns the overhead for an underlay address. An IPv6 header has 20 bytes more.
-func overheadOver(underlay netip.Addr) int {
-	if underlay.Is6() {
-		return overhead + 20
-	}
-	return overhead
-}
 
 // Config configures a [Backend]. The zero value is a working default.
 type Config struct {
@@ -126,6 +114,7 @@ func (c Config) Validate() error {
 
 	refuse(c.VNI < 1 || c.VNI > 1<<24-1, "vni", c.VNI, "not a VXLAN network identifier", "use 1 to 16777215")
 	refuse(c.Port < 1 || c.Port > 65535, "port", c.Port, "not a UDP port", "use 1 to 65535; 4789 is the registered one")
+	overhead := hostnet.VXLANOverhead(netip.IPv4Unspecified())
 	refuse(c.MTU != 0 && (c.MTU < hostnet.MinIPv6MTU || c.MTU > 65535-overhead), "mtu", c.MTU,
 		"not an MTU that IPv6 and VXLAN can use",
 		fmt.Sprintf("use %d to %d, or 0 for the underlay's MTU minus %d", hostnet.MinIPv6MTU, 65535-overhead, overhead))

@@ -132,7 +132,7 @@ func (k *kernel) followPaths(ctx context.Context, conn netConn, changed func()) 
 // desiredMTU returns the MTU that the device must have. A configured MTU is only refused if the kernel would refuse it.
 func (k *kernel) desiredMTU(conn netConn, u hostnet.Uplink) (int, error) {
 	self := k.pods.Self()
-	overhead := overheadOver(self.Underlay)
+	overhead := hostnet.VXLANOverhead(self.Underlay)
 	maxMTU := hostnet.InnerMTU(u.MTU, overhead)
 	if k.config.MTU > maxMTU {
 		return 0, obstacleError(hostnet.MTUTooLarge(k.config.MTU, u.Name, u.MTU, overhead))
@@ -215,7 +215,7 @@ func (k *kernel) routeMTU(cidr netip.Prefix, device int) int32 {
 	if cidr.Addr().Is6() {
 		minMTU = hostnet.MinIPv6MTU
 	}
-	return int32(min(device, max(outer-overheadOver(own), minMTU)))
+	return int32(min(device, max(outer-hostnet.VXLANOverhead(own), minMTU)))
 }
 
 // uplinks returns the links that lead to the peers. It includes the link with the node's address, unless that is
@@ -333,7 +333,7 @@ func (k *kernel) pathMTUFindings() reconcile.Findings {
 		limit = fmt.Sprintf("the path to node %q", p.tightest)
 	}
 
-	overhead := overheadOver(self.Underlay)
+	overhead := hostnet.VXLANOverhead(self.Underlay)
 	podsHaveIPv6 := hostnet.TunnelAddress(self, netip.IPv6Unspecified()).IsValid()
 	family, effect := "IPv4", "are fragmented, which is slow and fails where fragments are dropped"
 	if self.Underlay.Is6() {
@@ -367,7 +367,7 @@ func (k *kernel) learnedMTUFindings() reconcile.Findings {
 	p.mu.Lock()
 	defer p.mu.Unlock()
 
-	overhead := overheadOver(p.from)
+	overhead := hostnet.VXLANOverhead(p.from)
 	peer, outer := "", cmp.Or(k.config.MTU, p.mtu)+overhead
 	for name, known := range p.known {
 		winsTie := known.learned == outer && name < peer
