@@ -450,7 +450,7 @@ func TestClosedConn(t *testing.T) {
 		there.Close()
 		there.Close()
 		subnet := &net.IPNet{IP: net.IP{10, 1, 0, 1}, Mask: net.CIDRMask(24, 32)}
-		testenv.Closed(t, there, []string{"Cookie", "Close", "NS", "Writes"}, link,
+		testenv.Closed(t, there, []string{"Cookie", "Close", "NS", "Writes", "Requests"}, link,
 			"net/ipv4/ip_forward", link.Attrs().Index, 1500, true,
 			&netlink.Addr{IPNet: subnet}, &netlink.Route{LinkIndex: link.Attrs().Index},
 			&netlink.Neigh{LinkIndex: link.Attrs().Index, IP: subnet.IP}, net.HardwareAddr{2, 0, 0, 0, 0, 1})
