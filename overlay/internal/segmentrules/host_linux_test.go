@@ -10,7 +10,6 @@ import (
 	"golang.org/x/sys/unix"
 
 	"github.com/cnikit/cnikit/internal/codes"
-	"github.com/cnikit/cnikit/internal/kernel/nft"
 	"github.com/cnikit/cnikit/internal/test/rig"
 	"github.com/cnikit/cnikit/internal/test/testenv"
 	"github.com/cnikit/cnikit/overlay"
@@ -202,13 +201,6 @@ func TestAKernelThatLacksAModuleIsAFinding(t *testing.T) {
 	self := overlay.Peer{Name: "node", Underlay: netip.MustParseAddr(underlayIP(ipv4, 1))}
 	require.NoError(t, rules.SetTopology(overlay.Topology{Self: &self}))
 	engine, _ := rig.Start(t, reconcile.Options{Targets: rules.Targets()}, rules.Watch)
-
-	// A guest that can load modules has nothing to refuse.
-	if nft.ProbeFIB() == nil {
-		require.NoError(t, rules.Describe().Obstacles())
-		rig.Settle(t, engine)
-		return
-	}
 
 	var finding reconcile.Finding
 	require.ErrorAs(t, rules.Describe().Obstacles(), &finding)

@@ -229,7 +229,7 @@ func TestNodesMayRouteAsymmetricallyOverVLANs(t *testing.T) {
 		n.IP("link add link eth0 name eth0.7 up type vlan id 7",
 			fmt.Sprintf("address add 198.51.100.%d/24 dev eth0.7", n.number))
 	}
-	s.a.IP(fmt.Sprintf("route add %v via 198.51.100.2", s.b.peer.Underlay))
+	s.a.IP(fmt.Sprintf("route add %v via 198.51.100.2 src %v", s.b.peer.Underlay, s.a.peer.Underlay))
 	s.start()
 
 	rig.Await(t, "a frame arrives", injects(s.a.Host, s.b, s.b.peer.Underlay.String(), port))
