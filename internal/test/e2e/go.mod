@@ -9,6 +9,7 @@ replace github.com/cnikit/cnikit => ../../..
 
 require (
 	github.com/cnikit/cnikit v0.0.0
+	github.com/containernetworking/cni v1.3.0
 	github.com/stretchr/testify v1.11.1
 	golang.org/x/sys v0.43.0
 	k8s.io/api v0.33.0
@@ -17,7 +18,6 @@ require (
 )
 
 require (
-	github.com/containernetworking/cni v1.3.0 // indirect
 	github.com/davecgh/go-spew v1.1.2-0.20180830191138-d8f796af33cc // indirect
 	github.com/emicklei/go-restful/v3 v3.11.0 // indirect
 	github.com/fxamacker/cbor/v2 v2.7.0 // indirect

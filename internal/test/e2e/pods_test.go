@@ -70,9 +70,14 @@ func (s *suite) runPods(t *testing.T, prefix string, nodes ...*cluster.Node) []*
 // awaitPod waits until a pod runs, and opens its network namespace until the test ends.
 func (s *suite) awaitPod(t *testing.T, name string) *pod {
 	t.Helper()
+	return s.awaitPodIn(t, user, name)
+}
+
+func (s *suite) awaitPodIn(t *testing.T, space, name string) *pod {
+	t.Helper()
 	p := &pod{name: name}
 	await(t, "pod "+name+" runs", func() string {
-		o, err := s.core.Pods(user).Get(t.Context(), name, metav1.GetOptions{})
+		o, err := s.core.Pods(space).Get(t.Context(), name, metav1.GetOptions{})
 		if err != nil {
 			return err.Error()
 		}
