@@ -25,6 +25,9 @@ func tables() []table {
 			{policy, "Event", 100}, {policy, "TrackedFlows", 5}, {policy, "TierChange", 20},
 		}, agent},
 		{"traffic", []benchmark{{vxlan, "Throughput", 8}, {policy, "Packet", 2000}, {policy, "Tiers", 5000}}, traffic},
+		{"segments", []benchmark{
+			{"overlay/agent/segments", "BesideIP", 3}, {"overlay/agent/segments", "OneChange", 20},
+		}, segments},
 		{"list", []benchmark{{"datapath", "LivePath", 1}}, list},
 		{"hooks", []benchmark{
 			{"datapath", "Dispatcher", 1}, {"datapath", "Build", 100}, {"datapath/attach", "Swap$", 50},
@@ -188,5 +191,20 @@ func hooks(r *results) []row {
 		{"building and loading ten inlined hooks ÷ by hand", r.of("Build/pasted")("build+load/by-hand")},
 		{"replacing them under traffic ÷ by hand, depending on the hook point", swap},
 		{"reloading 200 attachments with 3 linked extensions ÷ without, in CPU", reload},
+	}
+}
+
+// segments returns the table of what it costs to create, change and delete layer 2 segments on 100 nodes.
+func segments(r *results) []row {
+	m, few, many := r.of("BesideIP"), r.of("OneChange/10"), r.of("OneChange/1000")
+	compare := func(text string, ours, theirs float64) row { return row{text, ours, theirs, ours / theirs} }
+	return []row{
+		{"on 100 nodes", "cnikit", "the other side", "ratio"},
+		compare("500 segments appear, in ms, beside `ip -batch` and `bridge -batch`", m("ours-create-ms"), m("ip-create-ms")),
+		compare("100 segments go, in ms, beside `ip -batch`", m("ours-delete-ms"), m("ip-delete-ms")),
+		compare("one is added, changed and deleted beside 1,000 and beside 10, in ms of CPU",
+			many("changes-cpu-ms"), few("changes-cpu-ms")),
+		compare("the same in netlink requests", many("requests"), few("requests")),
+		compare("a node joins, in writes for each segment", many("join-writes/segment"), few("join-writes/segment")),
 	}
 }
