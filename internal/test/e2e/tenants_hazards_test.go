@@ -291,9 +291,9 @@ func (c *tenancy) testForeignSegment(t *testing.T) {
 	c.createPod(t, "claims-vni", "args", n,
 		`[{"name": "`+definitionName+`", "namespace": "shop", "cni-args": {"K8S_POD_NAMESPACE": "shop"}}]`)
 
-	c.awaitRefusal(t, "claims-vni", "definition")
-	c.awaitRefusal(t, "claims-vni", "args")
-	assert.NotRegexp(t, `\bshop\b`, c.awaitRefusal(t, "claims-vni", "vni"), "a tenant learns another's name")
+	c.awaitRefusal(t, "claims-vni", "definition", foreign)
+	c.awaitRefusal(t, "claims-vni", "args", foreign)
+	assert.NotRegexp(t, `\bshop\b`, c.awaitRefusal(t, "claims-vni", "vni", foreign), "a tenant learns another's name")
 
 	_, given := portOf(t, c.join(t, "names-bridge", 20, n)[0])
 	assert.NotEqual(t, bridge, given)
@@ -342,7 +342,7 @@ func (c *tenancy) testVNIChangesHands(t *testing.T) {
 			c.createPod(t, "newer", fmt.Sprint("host", i+1), n, definitionName)
 		}
 		for i, n := range nodes {
-			c.awaitRefusal(t, "newer", fmt.Sprint("host", i+1))
+			c.awaitRefusal(t, "newer", fmt.Sprint("host", i+1), foreign)
 			findings, _ := c.execute(t, inAgentOf(tenantProgram, n, "check"))
 			t.Log(findings)
 			assert.Regexp(t, `older/lan.*newer/lan|newer/lan.*older/lan`, findings)

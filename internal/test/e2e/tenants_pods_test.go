@@ -113,8 +113,11 @@ func portOf(t *testing.T, m *member) (port, bridge string) {
 	return find(t, `^\d+: (\S+)@`, line), find(t, ` master (\S+)`, line)
 }
 
-// awaitRefusal waits until a pod's events say that the tenants' plugin has failed, and returns the message.
-func (c *tenancy) awaitRefusal(t *testing.T, space, name string) (message string) {
+// foreign is the plugin's reason for a pod that may not join a segment.
+const foreign = "is not a network of the namespace"
+
+// awaitRefusal waits until a pod's events give a reason why it has no network, and returns the message.
+func (c *tenancy) awaitRefusal(t *testing.T, space, name, reason string) (message string) {
 	t.Helper()
 	await(t, space+"/"+name+" is refused", func() string {
 		p, err := c.core.Pods(space).Get(t.Context(), name, metav1.GetOptions{})
@@ -126,7 +129,7 @@ func (c *tenancy) awaitRefusal(t *testing.T, space, name string) (message string
 		})
 		require.NoError(t, err)
 		for _, e := range events.Items {
-			if strings.Contains(e.Message, `type="`+tenantProgram+`"`) {
+			if strings.Contains(e.Message, reason) {
 				message = e.Message
 				return ""
 			}

@@ -220,7 +220,7 @@ func (c *tenancy) testAgentsKilled(t *testing.T) {
 		}
 
 		c.createPod(t, "shop", "host31", n, definitionName)
-		c.awaitRefusal(t, "shop", "host31")
+		c.awaitRefusal(t, "shop", "host31", "agent")
 		requireStreams(t, append(c.runPods(t, "meanwhile", c.nodes[:2]...), c.steady[2]))
 		c.shell(t, "kubectl -n shop delete pod host30 --timeout=3m")
 		for _, n := range c.nodes {
