@@ -141,11 +141,10 @@ func (c *Conn) attrsOf(op string, l netlink.Link) (nlmsg.Attrs, error) {
 	return answer[unix.SizeofIfInfomsg:], nil
 }
 
-// skipCounters is RTEXT_FILTER_SKIP_STATS of linux/rtnetlink.h. The kernel would add up the counters of all CPUs.
-const skipCounters = 1 << 3
-
 // getLink returns a struct ifinfomsg and its attributes.
 func (c *Conn) getLink(index int, attrs ...*nlsys.RtAttr) ([]byte, error) {
+	// RTEXT_FILTER_SKIP_STATS of linux/rtnetlink.h: the kernel would add up the counters of all CPUs
+	const skipCounters = 1 << 3
 	attrs = append(attrs, intAttr(unix.IFLA_EXT_MASK, skipCounters))
 	return c.get(unix.RTM_GETLINK, linkHeader(unix.AF_UNSPEC, index), attrs...)
 }

@@ -29,6 +29,7 @@ const (
 )
 
 // A SwitchLink has the settings of a bridge, a VXLAN device or a bridge port that the library omits or decodes slowly.
+// Its requests don't skip the link's counters, because older kernels would then omit the IPv6 address mode, too.
 type SwitchLink struct {
 	Name, Kind, Alias  string
 	AltNames           []string
@@ -53,7 +54,7 @@ func (l SwitchLink) Link() netlink.Link {
 
 // SwitchLinks returns all links; see [ErrPartial].
 func (c *Conn) SwitchLinks() ([]SwitchLink, error) {
-	request := putInt(linkHeader(unix.AF_UNSPEC, 0), unix.IFLA_EXT_MASK, skipCounters)
+	request := linkHeader(unix.AF_UNSPEC, 0)
 	return dump(c, "list", "links", func() (links []SwitchLink, err error) {
 		err = c.raw.scan(unix.RTM_GETLINK, unix.NLM_F_DUMP, request, func(m []byte) {
 			links = append(links, decodeSwitchLink(m))
@@ -69,7 +70,7 @@ func (c *Conn) SwitchLink(index int, name string) (SwitchLink, error) {
 		attrs = append(attrs, nlsys.NewRtAttr(unix.IFLA_IFNAME, nlsys.ZeroTerminated(name)))
 	}
 
-	answer, err := c.getLink(index, attrs...)
+	answer, err := c.get(unix.RTM_GETLINK, linkHeader(unix.AF_UNSPEC, index), attrs...)
 	switch {
 	case absent(err):
 		return SwitchLink{}, nil
