@@ -67,7 +67,8 @@ func writing[K comparable, V any](k *kernel,
 ) func(context.Context, []reconcile.Write[K, V]) error {
 	return func(ctx context.Context, writes []reconcile.Write[K, V]) error {
 		for i, w := range writes {
-			if writes[i].Err = ctx.Err(); writes[i].Err == nil {
+			writes[i].Err = ctx.Err()
+			if writes[i].Err == nil {
 				writes[i].Err = k.do(func(conn *hostnet.Conn) error { return write(conn, w) })
 			}
 		}
