@@ -32,6 +32,7 @@ func TestAgeAndThenTheNameDecide(t *testing.T) {
 func TestTheHoldersDoNotDependOnTheHistory(t *testing.T) {
 	random := rand.New(rand.NewPCG(1, 2))
 	following, all := New(Options{}), map[string]Segment{}
+	following.Replace(nil)
 	for range 2000 {
 		changed, deleted := fmt.Sprint(random.IntN(8)), fmt.Sprint(random.IntN(16))
 		delete(all, deleted)

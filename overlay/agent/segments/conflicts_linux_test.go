@@ -67,7 +67,7 @@ func TestAVNIThatPassedWhileTheAgentWasDownIsCut(t *testing.T) {
 	a.start()
 	a.await("the segments are adopted", func() bool { return a.target("segments").Desired == 2 })
 
-	a.set.Amend(declared{"next": {VNI: 100, Nodes: []string{}}}, nil)
+	a.set.Replace(declared{"next": {VNI: 100, Nodes: []string{}}, "red": blueAndRed["red"]})
 	a.await("the former segment is gone", func() bool { return a.device("blue").Index+a.bridge("blue").Index == 0 })
 	assert.True(t, a.device("red").Up)
 }

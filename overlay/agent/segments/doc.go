@@ -54,6 +54,7 @@
 //
 //   - the pods of a node that runs no agent of the program, or whose agent has not started since the boot, because
 //     their masqueraded packets look like the node's own;
+//   - a firewall flush while the agent is down, which removes the rules until it starts;
 //   - another network that translates addresses in eBPF, where nftables doesn't see the packet;
 //   - a pod on the host's network, or a host that can forge a node's address;
 //   - a node that has not heard of a change. While its agent is down or cut off from the declarations, it keeps its

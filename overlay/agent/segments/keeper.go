@@ -182,7 +182,7 @@ func (s *Set) publish(affected map[*claim]bool) {
 		s.checkHandover(c.VNI)
 		if want := s.decide(c.bridge); want != nil {
 			changed[c.bridge] = s.stateOf(want)
-		} else if s.complete {
+		} else {
 			unwanted = append(unwanted, c.bridge)
 		}
 	}
@@ -239,7 +239,7 @@ func (s *Set) decide(bridge string) *claim {
 	case s.inDoubt(bridge):
 	case c != nil && c.spans(s.node):
 		s.wanted[bridge] = c
-	case s.complete:
+	default:
 		delete(s.wanted, bridge)
 	}
 	return s.wanted[bridge]

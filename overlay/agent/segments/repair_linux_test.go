@@ -8,6 +8,7 @@ import (
 	"github.com/stretchr/testify/assert"
 	"github.com/stretchr/testify/require"
 
+	"github.com/cnikit/cnikit/cni"
 	"github.com/cnikit/cnikit/cni/cnitest"
 	"github.com/cnikit/cnikit/internal/kernel/nl"
 	"github.com/cnikit/cnikit/internal/segment"
@@ -135,9 +136,10 @@ func TestSegmentsAreRepairedButNotDeletedBeforeTheFirstReplace(t *testing.T) {
 	a.IP("link del "+names.Bridge("blue"), "link del "+deviceOf("blue"))
 	a.awaitSnapshot(want)
 
-	a.set.Amend(declared{"green": {VNI: 300}}, nil)
-	_, err := a.set.Bridge(t.Context(), "green")
-	require.NoError(t, err)
+	// A part of the list cannot show that an older segment has this VNI.
+	a.set.Amend(declared{"green": {VNI: 200}}, nil)
+	assert.Equal(t, cni.CodeTryAgain, a.refusal("green").Code)
+	assert.Empty(t, a.set.NameOf(200))
 	assert.NotZero(t, a.device("red").Index)
 
 	a.replace(declared{"green": {VNI: 300}})

@@ -80,10 +80,15 @@ func (s *Set) Replace(all map[string]Segment) {
 
 // Amend declares the changed segments and withdraws the deleted ones, in one step; a name in both is declared. Its cost
 // doesn't depend on the number of other segments.
+//
+// It has no effect before the first [Set.Replace], because only the complete list shows who holds a VNI.
 func (s *Set) Amend(changed map[string]Segment, deleted []string) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	s.publish(s.declare(changed, deleted))
+
+	if s.complete {
+		s.publish(s.declare(changed, deleted))
+	}
 }
 
 // declare updates the claims, and returns those that may be affected.
@@ -151,6 +156,8 @@ func (s *Set) usableBridge(name string) (string, error) {
 	switch {
 	case s.keeper == nil:
 		return "", errors.New("the agent has not started its feature segments")
+	case !s.complete:
+		return "", errors.New("the agent has not received the list of segments yet")
 	case c == nil:
 		return "", errors.New("is not declared")
 	}
