@@ -39,7 +39,7 @@ spec:
     - expression: variables.after == variables.before || !variables.after.contains('"tenant-networks"')
       message: >-
         spec.config: cannot change for the plugin tenant-networks; delete the definition and create it again, and its
-        running pods return to the network
+        running pods return to the network, unless the agent's status shows another definition that waits for its VNI
 ---
 apiVersion: admissionregistration.k8s.io/v1
 kind: ValidatingAdmissionPolicyBinding

@@ -18,7 +18,8 @@ type Config struct {
 	addressing
 }
 
-// addressing has the keys that go on to the bridge plugin and its IPAM plugin. They only affect the pod's interface.
+// addressing has the keys that go on to the bridge plugin and its IPAM plugin. Whoever sets ipam can run any
+// installed plugin and name files on the node, so don't fill it from a tenant's own resource.
 type addressing struct {
 	IPAM          json.RawMessage `json:"ipam,omitempty"`
 	DNS           json.RawMessage `json:"dns,omitempty"`

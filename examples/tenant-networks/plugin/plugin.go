@@ -63,8 +63,8 @@ func status(ctx context.Context, r *request) error {
 
 // delegate returns the bridge plugin with a configuration of our own, so that a tenant cannot pass it other keys.
 func delegate(r *request, bridgeName string) *cni.Delegate {
-	// Leases and GC go by the network's name. With our name and the VNI, it is never another tenant's or the pod
-	// network's.
+	// Leases and GC go by the network's name. With our name it is never the pod network's, and with the VNI it differs
+	// from those of all other running networks.
 	network := fmt.Sprintf("%s.%d.%s", Name, r.Config.VNI, r.Network)
 
 	config, _ := json.Marshal(struct { // All values came from JSON, so they encode.
