@@ -95,7 +95,7 @@ func (d *Delegate) undoFailedAdd(ctx context.Context, err error, link foreign.Li
 	}
 
 	if d.validate() != nil || errors.Is(err, ErrPluginNotFound) { // it did not run
-		claimedNotes.Remove(d.attachment())
+		foreign.Claimed.Remove(d.attachment())
 		return err
 	}
 	return rollBack(ctx, err, []undoStep{{"ADD of plugin " + d.plugin, d.Del}}, d.inv.logger())

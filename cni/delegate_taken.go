@@ -8,12 +8,6 @@ import (
 	"github.com/cnikit/cnikit/internal/ordered"
 )
 
-// An ADD leaves these notes for a DEL that comes without a result.
-const (
-	foreignNotes foreign.Notes = "/run/cnikit/foreign" // the interface that made it fail
-	claimedNotes foreign.Notes = "/run/cnikit/claimed" // the interface that it has made, or is about to make
-)
-
 // attachment identifies the delegate's attachment among those of all plugins on the node.
 func (d *Delegate) attachment() string {
 	return strings.Join([]string{d.plugin, d.network, d.inv.ContainerID, d.ifName}, "/")
@@ -62,7 +56,7 @@ func (d *Delegate) findOccupant() (foreign.Link, occupant) {
 	switch {
 	case !found:
 		return link, nobody
-	case claimedNotes.Has(d.attachment(), d.inv.NetNS):
+	case foreign.Claimed.Has(d.attachment(), d.inv.NetNS):
 		return link, earlierAdd
 	}
 	return link, stranger
@@ -71,14 +65,14 @@ func (d *Delegate) findOccupant() (foreign.Link, occupant) {
 // claim lets the delegate's DELs have the namespace, for as long as it has this interface.
 func (d *Delegate) claim(link foreign.Link) {
 	d.spares = false
-	foreignNotes.Remove(d.attachment())
-	_ = claimedNotes.Put(d.attachment(), link) // mustSpare expects no claim where none can be written
+	foreign.Occupied.Remove(d.attachment())
+	_ = foreign.Claimed.Put(d.attachment(), link) // mustSpare expects no claim where none can be written
 }
 
 // spare keeps the namespace from the delegate's DELs for as long as it has this interface.
 func (d *Delegate) spare(link foreign.Link) {
 	d.spares = true
-	if err := foreignNotes.Add(d.attachment(), link); err != nil {
+	if err := foreign.Occupied.Add(d.attachment(), link); err != nil {
 		d.inv.logger().Warn("the runtime's DEL may remove an interface that this ADD has not created", "error", err)
 	}
 }
@@ -88,7 +82,7 @@ func (d *Delegate) mustSpare(netns string) bool {
 	switch {
 	case d.spares:
 		return true
-	case foreignNotes.Has(d.attachment(), netns):
+	case foreign.Occupied.Has(d.attachment(), netns):
 		return d.mayMeetForeignLink()
 	case !d.renamed || d.added != nil:
 		return false
@@ -96,17 +90,17 @@ func (d *Delegate) mustSpare(netns string) bool {
 
 	// The runtime vouches only for its own CNI_IFNAME, and knows nothing of this one.
 	_, who := d.findOccupant()
-	return who == stranger && claimedNotes.Writable()
+	return who == stranger && foreign.Claimed.Writable()
 }
 
 // tidyNotes removes the notes that a successful command has outdated.
 func (d *Delegate) tidyNotes(command Command) {
 	switch {
 	case command == CommandDel:
-		claimedNotes.Remove(d.attachment())
+		foreign.Claimed.Remove(d.attachment())
 	case command == CommandGC && !d.isIPAM():
-		claimedNotes.Sweep()
-		foreignNotes.Sweep()
+		foreign.Claimed.Sweep()
+		foreign.Occupied.Sweep()
 	}
 }
 

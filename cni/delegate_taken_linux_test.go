@@ -32,8 +32,8 @@ func newContainer(t *testing.T, interfaces ...string) container {
 	require.NoError(t, err)
 	t.Cleanup(func() {
 		assert.NoError(t, ns.Close())
-		foreign.Notes("/run/cnikit/foreign").Sweep()
-		foreign.Notes("/run/cnikit/claimed").Sweep()
+		foreign.Occupied.Sweep()
+		foreign.Claimed.Sweep()
 	})
 
 	c := container{t: t, ns: ns, delegate: &recorder{}}

@@ -41,6 +41,19 @@ func (l Link) isAt(path string) bool {
 // survives a power failure.
 type Notes string
 
+// A plugin that delegates leaves these notes for a DEL that comes without a result.
+const (
+	Occupied Notes = "/run/cnikit/foreign" // This interface has made the ADD fail.
+	Claimed  Notes = "/run/cnikit/claimed" // The ADD has created this interface, or is about to.
+)
+
+// RemoveEmpty removes the directories of [Occupied] and [Claimed], unless a plugin has notes there.
+func RemoveEmpty() {
+	for _, dir := range []Notes{Occupied, Claimed} {
+		_ = os.Remove(string(dir))
+	}
+}
+
 func (n Notes) path(attachment string) string {
 	sum := sha256.Sum256([]byte(attachment))
 	return filepath.Join(string(n), hex.EncodeToString(sum[:]))

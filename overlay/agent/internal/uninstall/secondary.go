@@ -7,6 +7,7 @@ import (
 	"os"
 	"path/filepath"
 
+	"github.com/cnikit/cnikit/internal/foreign"
 	"github.com/cnikit/cnikit/overlay"
 )
 
@@ -26,6 +27,7 @@ func (r removal) removeSecondary(ctx context.Context) error {
 	if filepath.Base(r.Files.RunDir) == r.Files.Network { // Any other directory is the operator's.
 		_ = os.Remove(r.Files.RunDir) // It stays unless it is empty.
 	}
+	foreign.RemoveEmpty()
 
 	// An ADD may have been under way when the agent stopped.
 	return r.removePlugins(ctx, errors.Join(err, r.obstacles()))
