@@ -33,6 +33,18 @@ func (r *round) turnEnd(resumed bool) time.Time {
 // mayOvertake reports whether the table may work while an earlier one has a backlog.
 func (t *Table[K, V]) mayOvertake() bool { return !t.work.lastSuccess.IsZero() }
 
+// awaitOwnChanges extends the pause by a round if the table has finished its backlog, but has yet to take the changes
+// that came meanwhile. The deletes and deferred keys of other tables may depend on those.
+func (t *Table[K, V]) awaitOwnChanges(r *round) {
+	t.mu.Lock()
+	defer t.mu.Unlock()
+
+	if t.work.backlog == nil && len(t.changed) > 0 {
+		r.paused = true
+		r.changesLeft = r.changesLeft || t.touched
+	}
+}
+
 // noteChangesLeft tells the later tables of a round if this one leaves new changes unwritten because of a backlog.
 func (t *Table[K, V]) noteChangesLeft(r *round) {
 	t.mu.Lock()

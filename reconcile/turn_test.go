@@ -209,6 +209,25 @@ func TestChangesThatArriveTogetherKeepTheirOrder(t *testing.T) {
 	})
 }
 
+func TestChangesThatArriveTogetherDuringABacklogKeepTheirOrder(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		var j callLog
+		_, devices := j.table("devices", 0, vals{"old": 1}, opts{})
+		_, slow := j.table("slow", slowWrite, vals{"old": 1}, opts{Phase: 1})
+		_, routes := j.table("routes", 0, nil, opts{Phase: 2})
+		r := start(t, quiet, devices, slow, routes)
+		j.take()
+
+		slow.Amend(many(50, 1), nil)
+		pass(time.Second + slowWrite/2)
+		devices.Unset("old")
+		slow.Amend(vals{"new": 1}, []string{"old"})
+		routes.Set("new", 1)
+		require.NoError(t, r.Wait(t.Context()))
+		require.Equal(t, []string{"51 slow apply", "1 routes apply", "1 slow delete", "1 devices delete"}, j.take())
+	})
+}
+
 func TestARepairOvertakesWithoutTheChangesThatWait(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		var j callLog
