@@ -66,6 +66,7 @@ func (a *attachment) findSegment() error {
 
 	const fix = "check that the node agent runs and has the segment on this node"
 	link, err := a.Node.Link(name)
+	id, _ := segment.ParseAlias(link.Alias)
 	switch {
 	case errors.Is(err, netif.ErrNotFound):
 		return cni.Errorf(cni.CodeTryAgain, "the segment's bridge %s does not exist; %s", name, fix)
@@ -76,6 +77,8 @@ func (a *attachment) findSegment() error {
 			Fix: `ask the node agent for the segment's bridge, or omit "segment"`}
 	case !link.Up:
 		return cni.Errorf(cni.CodeTryAgain, "the segment's bridge %s is down; %s", name, fix)
+	case id == "":
+		return cni.Errorf(cni.CodeTryAgain, "the bridge %s lacks the alias that names its segment; %s", name, fix)
 	}
 
 	a.bridge = a.Node.On(link)
@@ -115,7 +118,8 @@ func checkSegment(a *pair.Attachment, c Config) error {
 		return fmt.Errorf("check bridge: %w", err)
 	}
 
-	_, err = a.Node.Link(segment.PortName(bridge.Name, host.Name))
+	id, _ := segment.ParseAlias(bridge.Alias)
+	_, err = a.Node.Link(id.PortName(host.Name))
 	switch {
 	case errors.Is(err, netif.ErrNotFound):
 		return fmt.Errorf("%q is a port of %q, which is not the bridge of its segment", host.Name, bridge.Name)

@@ -37,6 +37,7 @@ func (n *node) addSegment(t *testing.T, name string, edits ...any) map[string]an
 
 	link := n.link(t, attrs.Name)
 	n.Sysctl("net/ipv6/conf/"+attrs.Name+"/disable_ipv6", "1")
+	require.NoError(t, n.Conn.SetAlias(link, tenants.ID(name).Alias(name)))
 	require.NoError(t, errors.Join(n.Conn.SetMTU(link, segmentMTU), n.Conn.SetUp(link)))
 	return onSegment(name, append([]any{"bridge", attrs.Name}, edits...)...)
 }
@@ -79,7 +80,7 @@ func TestAPodJoinsASegment(t *testing.T) {
 			assert.Equal(t, n.link(t, bridge).Attrs().Index, port.MasterIndex)
 			assert.Equal(t, tenants.Group(), port.Group)
 			assert.NotZero(t, port.RawFlags&unix.IFF_NOARP)
-			assert.Equal(t, bridge, tenants.BridgeOf(port.AltNames))
+			assert.Equal(t, tenants.ID("blue"), tenants.OfPort(port.AltNames))
 			assert.Equal(t, segmentMTU, a.link(t, "net1").Attrs().MTU)
 
 			nameless := onSegment("blue", edits...)
@@ -191,6 +192,8 @@ func TestASegmentRefuses(t *testing.T) {
 	n.addSegment(t, "blue")
 	n.addSegment(t, "down")
 	require.NoError(t, n.Conn.SetDown(n.link(t, tenants.Bridge("down"))))
+	n.addSegment(t, "unmarked")
+	require.NoError(t, n.Conn.SetAlias(n.link(t, tenants.Bridge("unmarked")), "mine"))
 	n.addBridge(t, "cni0")
 	n.addBridge(t, tenants.Bridge("lookalike"))
 	before := n.state(t)
@@ -213,6 +216,7 @@ func TestASegmentRefuses(t *testing.T) {
 	refused(cni.CodeInvalidConfig, `add "segment": true`, "segment", nil)
 	refused(cni.CodeTryAgain, "does not exist", "bridge", tenants.Bridge("missing"))
 	refused(cni.CodeTryAgain, "is down", "bridge", tenants.Bridge("down"))
+	refused(cni.CodeTryAgain, "lacks the alias", "bridge", tenants.Bridge("unmarked"))
 
 	n.ipam.spoil(pod)
 	refused(cni.CodeInvalidConfig, "ipam.routes")

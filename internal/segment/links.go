@@ -18,10 +18,12 @@ const (
 const firstGroup = 0x5e600000
 
 // Links names the links of one network's segments.
-type Links struct{ network string }
+type Links struct{ prefix, network string } // Both are the start of the network's hash.
 
 // Of returns the names for a network.
-func Of(network string) Links { return Links{digest(network, networkLength)} }
+func Of(network string) Links {
+	return Links{prefix: digest(network, networkLength), network: digest(network, networkIDLength)}
+}
 
 // digest returns the start of a text's hash, in digits and the letters a to v.
 func digest(text string, length int) string {
@@ -52,31 +54,17 @@ func (l Links) BridgeFor(link string) string {
 }
 
 // BridgePrefix returns what the names of all bridges begin with.
-func (l Links) BridgePrefix() string { return bridgeKind + l.network }
+func (l Links) BridgePrefix() string { return bridgeKind + l.prefix }
 
 // Group returns the link group of all bridges and their ports. Unlike an alias, a link can be created with it, and rules
 // can match it on any kernel.
 func (l Links) Group() uint32 {
-	number, _ := strconv.ParseUint(l.network, 32, 16)
+	number, _ := strconv.ParseUint(l.prefix, 32, 16)
 	return firstGroup + uint32(number)
 }
 
 // IsBridge reports whether the link with this name and group is the bridge of a segment, in any network.
 func IsBridge(name string, group uint32) bool {
 	rest, ok := strings.CutPrefix(name, bridgeKind)
-	return ok && len(rest) == networkLength+segmentLength && Links{rest[:networkLength]}.Group() == group
-}
-
-// PortName returns the alternative name by which a port records its bridge, so that it returns to no other one after
-// the bridge was deleted.
-func PortName(bridge, port string) string { return bridge + "-" + port }
-
-// BridgeOf returns the bridge that a port's alternative names record, or "".
-func (l Links) BridgeOf(altNames []string) string {
-	for _, name := range altNames {
-		if bridge, _, ok := strings.Cut(name, "-"); ok && strings.HasPrefix(bridge, l.BridgePrefix()) {
-			return bridge
-		}
-	}
-	return ""
+	return ok && len(rest) == networkLength+segmentLength && Links{prefix: rest[:networkLength]}.Group() == group
 }

@@ -14,7 +14,10 @@ func TestTheNamesNeverChange(t *testing.T) {
 	assert.Equal(t, "sb0lncobdk8d5vi", bridge)
 	assert.Equal(t, "sv0lncobdk8d5vi", links.Device(bridge))
 	assert.Equal(t, uint32(0x5e6002b7), links.Group())
-	assert.Equal(t, "sb0lncobdk8d5vi-veth1", PortName(bridge, "veth1"))
+
+	const id = "sb0lncobdk8d5vi.0ln25dnn2dus.cobdk8d5vidsfqsnl271it83d0"
+	assert.Equal(t, "cnikit segment "+id+` "shop/blue"`, links.ID("shop/blue").Alias(`"shop/blue"`))
+	assert.Equal(t, id+"-veth1", links.ID("shop/blue").PortName("veth1"))
 }
 
 func TestABridgeNeedsBothItsNameAndItsGroup(t *testing.T) {
@@ -38,12 +41,24 @@ func TestBothLinksOfASegmentLeadToItsBridge(t *testing.T) {
 	assert.Empty(t, links.BridgeFor("sv0"))
 }
 
-func TestAPortRecordsItsBridgeOnlyForItsNetwork(t *testing.T) {
-	links := Of("tenants")
-	bridge := links.Bridge("shop/blue")
-	names := []string{"enp1s0", PortName(bridge, "tap-vm-1")}
+func TestAPortRecordsItsSegmentOnlyForItsNetwork(t *testing.T) {
+	links, colliding := Of("tenants"), Of("net35082")
+	id := links.ID("shop/blue")
+	names := []string{"enp1s0", id.PortName("tap-vm.1")}
 
-	assert.Equal(t, bridge, links.BridgeOf(names))
-	assert.Empty(t, Of("others").BridgeOf(names))
-	assert.Empty(t, links.BridgeOf(nil))
+	assert.Equal(t, id, links.OfPort(names))
+	assert.Empty(t, links.OfPort(nil))
+	assert.Equal(t, links.Bridge("shop/blue"), colliding.Bridge("shop/blue"))
+	assert.Empty(t, colliding.OfPort(names))
+}
+
+func TestAnAliasHasTheIDAndALabel(t *testing.T) {
+	id := Of("tenants").ID("shop/blue")
+	parsed, label := ParseAlias(id.Alias(`"a b"`))
+	assert.Equal(t, id, parsed)
+	assert.Equal(t, `"a b"`, label)
+	assert.LessOrEqual(t, len(id.Alias(""))+180, 255)
+
+	parsed, _ = ParseAlias("cnikit:bridge")
+	assert.Empty(t, parsed)
 }

@@ -23,7 +23,8 @@ func (a *Attachment) PrepareForSegment(bridge netif.Link) error {
 	if err := conn.SetGroup(port, int(bridge.Group)); err != nil {
 		return err
 	}
-	if err := conn.AddAltName(port, segment.PortName(bridge.Name, port.Name)); err != nil {
+	id, _ := segment.ParseAlias(bridge.Alias)
+	if err := conn.AddAltName(port, id.PortName(port.Name)); err != nil {
 		return err
 	}
 

@@ -16,10 +16,11 @@ import (
 	"github.com/cnikit/cnikit/cni/remote/server"
 )
 
-// An agent creates such a bridge for a segment. The bridge plugin knows it by its name and group.
+// An agent creates such a bridge for a segment. The bridge plugin knows it by its name, group and alias.
 const (
 	bridgeName   = "sb0lncobdk8d5vi"
-	createBridge = "ip link add " + bridgeName + " group 1583350455 address 02:00:00:00:00:01 up type bridge"
+	createBridge = "ip link add " + bridgeName + " group 1583350455 address 02:00:00:00:00:01 up type bridge && " +
+		"ip link set " + bridgeName + " alias 'cnikit segment " + bridgeName + ".network.segment blue'"
 )
 
 // startAgent serves the plugin's question at the default socket, in directories that only the test sees.

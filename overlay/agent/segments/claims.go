@@ -15,8 +15,9 @@ const maxVNI = 1<<24 - 1
 // A claim is a declared segment.
 type claim struct {
 	Segment
-	name, bridge string
-	label        string // It is the quoted name.
+	name  string
+	id    segment.ID
+	label string // It is the quoted name.
 }
 
 // valid reports whether the claim may hold a VNI.
@@ -61,25 +62,30 @@ func dequeue[K comparable](queues map[K]queue, key K, c *claim) {
 type claims struct {
 	links    segment.Links
 	byName   map[string]*claim
+	byID     map[segment.ID]*claim
 	byVNI    map[int]queue
 	byBridge map[string]queue // The name of a bridge is a short hash, which a tenant could make collide.
 }
 
 func newClaims(links segment.Links) claims {
-	return claims{links: links, byName: map[string]*claim{}, byVNI: map[int]queue{}, byBridge: map[string]queue{}}
+	return claims{
+		links: links, byName: map[string]*claim{}, byID: map[segment.ID]*claim{},
+		byVNI: map[int]queue{}, byBridge: map[string]queue{},
+	}
 }
 
 // add declares a segment that is not declared. It returns the claims that this may affect.
 func (all claims) add(name string, s Segment) []*claim {
 	s.Nodes = slices.Clone(s.Nodes)
-	c := &claim{Segment: s, name: name, bridge: all.links.Bridge(name), label: quote(name)}
+	c := &claim{Segment: s, name: name, id: all.links.ID(name), label: quote(name)}
 
 	all.byName[name] = c
-	enqueue(all.byBridge, c.bridge, c)
+	all.byID[c.id] = c
+	enqueue(all.byBridge, c.id.Bridge(), c)
 	if c.valid() {
 		enqueue(all.byVNI, c.VNI, c)
 	}
-	return slices.Concat(all.byBridge[c.bridge], all.byVNI[c.VNI])
+	return slices.Concat(all.byBridge[c.id.Bridge()], all.byVNI[c.VNI])
 }
 
 // remove withdraws a segment, if it is declared. It returns the claims that this may affect, including the removed one.
@@ -88,18 +94,19 @@ func (all claims) remove(name string) []*claim {
 	if c == nil {
 		return nil
 	}
-	affected := slices.Concat(all.byBridge[c.bridge], all.byVNI[c.VNI])
+	affected := slices.Concat(all.byBridge[c.id.Bridge()], all.byVNI[c.VNI])
 
 	delete(all.byName, name)
-	dequeue(all.byBridge, c.bridge, c)
+	delete(all.byID, c.id)
+	dequeue(all.byBridge, c.id.Bridge(), c)
 	dequeue(all.byVNI, c.VNI, c)
 	return affected
 }
 
-// passed reports whether a VNI is held by a segment other than that of this bridge.
-func (all claims) passed(vni int, bridge string) bool {
+// passed reports whether a VNI is held by another segment than this one.
+func (all claims) passed(vni int, id segment.ID) bool {
 	holder := all.byVNI[vni].holder()
-	return holder != nil && holder.bridge != bridge
+	return holder != nil && holder.id != id
 }
 
 // A refusal is the reason why a declaration has no effect.
@@ -110,7 +117,7 @@ type refusal struct {
 
 // refusal returns nil for a claim that holds both its VNI and its bridge.
 func (all claims) refusal(c *claim) *refusal {
-	ofVNI, ofBridge := all.byVNI[c.VNI].holder(), all.byBridge[c.bridge].holder()
+	ofVNI, ofBridge := all.byVNI[c.VNI].holder(), all.byBridge[c.id.Bridge()].holder()
 	switch {
 	case c.name == "":
 		return &refusal{codes.SegmentInvalid, "the name is empty", "give the segment a name", nil}
@@ -120,7 +127,7 @@ func (all claims) refusal(c *claim) *refusal {
 		return &refusal{codes.SegmentConflict, fmt.Sprintf("VNI %d belongs to an older segment", c.VNI),
 			"use another VNI", ofVNI}
 	case ofBridge != c:
-		return &refusal{codes.SegmentConflict, "its bridge " + c.bridge + " belongs to an older segment",
+		return &refusal{codes.SegmentConflict, "its bridge " + c.id.Bridge() + " belongs to an older segment",
 			"give the segment another name", ofBridge}
 	}
 	return nil
@@ -136,4 +143,4 @@ func (r *refusal) finding(c *claim) reconcile.Finding {
 }
 
 // quote returns a name in a form that is safe to print, and short enough for the alias of a link.
-func quote(name string) string { return fmt.Sprintf("%.230s", fmt.Sprintf("%+q", name)) }
+func quote(name string) string { return fmt.Sprintf("%.180s", fmt.Sprintf("%+q", name)) }

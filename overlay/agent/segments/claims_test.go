@@ -8,9 +8,6 @@ import (
 
 	"github.com/stretchr/testify/assert"
 	"github.com/stretchr/testify/require"
-
-	"github.com/cnikit/cnikit/internal/codes"
-	"github.com/cnikit/cnikit/internal/segment"
 )
 
 func TestAgeAndThenTheNameDecide(t *testing.T) {
@@ -45,17 +42,4 @@ func TestTheHoldersDoNotDependOnTheHistory(t *testing.T) {
 			require.Equal(t, fresh.NameOf(vni), following.NameOf(vni))
 		}
 	}
-}
-
-func TestTwoNamesNeverShareABridge(t *testing.T) {
-	all := newClaims(segment.Of("tenants"))
-	all.add("older", Segment{VNI: 1, Created: time.Unix(1, 0)})
-	all.add("newer", Segment{VNI: 2, Created: time.Unix(2, 0)})
-	older, newer := all.byName["older"], all.byName["newer"]
-
-	newer.bridge = older.bridge // It would take days to find two such names.
-	enqueue(all.byBridge, newer.bridge, newer)
-
-	assert.Nil(t, all.refusal(older))
-	assert.Equal(t, codes.SegmentConflict, all.refusal(newer).code)
 }

@@ -7,13 +7,14 @@ import (
 	"strings"
 
 	"github.com/cnikit/cnikit/internal/kernel/nl"
+	"github.com/cnikit/cnikit/internal/segment"
 	"github.com/cnikit/cnikit/overlay/internal/batch"
 	"github.com/cnikit/cnikit/overlay/internal/hostnet"
 	"github.com/cnikit/cnikit/reconcile"
 )
 
 // deleteSegments deletes the links of some segments. Their ports stay, and wait for the segment's return.
-func (k *kernel) deleteSegments(conn *hostnet.Conn, writes []reconcile.Write[string, state]) error {
+func (k *kernel) deleteSegments(conn *hostnet.Conn, writes []reconcile.Write[segment.ID, state]) error {
 	var links []nl.SwitchLink
 	for _, w := range writes {
 		var have present
@@ -78,10 +79,8 @@ func deleteAsGroup(conn *hostnet.Conn, links []nl.SwitchLink) error {
 }
 
 func regroup(conn *hostnet.Conn, l nl.SwitchLink, group uint32) error {
-	if !strings.HasPrefix(l.Alias, aliasPrefix) {
-		if err := conn.SetAlias(l.Link(), aliasPrefix); err != nil {
-			return err
-		}
+	if id, _ := segment.ParseAlias(l.Alias); id == "" { // Without its group, nothing would show that the link is ours.
+		return conn.DelLink(l.Link())
 	}
 	if err := conn.SetDown(l.Link()); err != nil {
 		return err

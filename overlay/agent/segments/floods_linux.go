@@ -135,13 +135,13 @@ func (k *kernel) remoteStore() batch.Store[netip.Addr, struct{}] {
 
 // removeRemotes removes some sorted addresses from all segments.
 func (k *kernel) removeRemotes(conn *hostnet.Conn, gone []netip.Addr) (err error) {
-	var all map[string]present
-	k.set.locked(func() { all = maps.Clone(k.set.present) })
+	var all []present
+	k.set.locked(func() { all = slices.Collect(maps.Values(k.set.present)) })
 
-	for bridge, have := range all {
+	for _, have := range all {
 		if len(without(gone, have.floods)) < len(gone) {
 			err = errors.Join(err, prune(conn, &have, gone))
-			k.set.locked(func() { k.set.record(bridge, have) })
+			k.set.locked(func() { k.set.record(have) })
 		}
 	}
 	return err

@@ -22,11 +22,11 @@ type keeper struct {
 	// handovers has one key for the devices whose VNI has passed to another segment. Removing them is a change of that
 	// key and not a delete, so nothing holds it back.
 	handovers opaque.Table[string, string]
-	// segments has each segment's links and flood list, by bridge. It ignores addresses that belong to no node.
-	segments opaque.Table[string, state]
+	// segments has each segment's links and flood list. It ignores addresses that belong to no node.
+	segments opaque.Table[segment.ID, state]
 	// remotes has the addresses in all flood lists. A node that leaves is a delete here, which the engine can hold back.
 	remotes opaque.Table[netip.Addr, struct{}]
-	// ports gets its desired state from the kernel, where each port records its bridge.
+	// ports gets its desired state from the kernel, where each port records its segment.
 	ports opaque.Table[string, port]
 }
 
@@ -64,6 +64,7 @@ func (s state) String() string {
 // present is what the kernel had of a segment at the last observation or write.
 type present struct {
 	state
+	id             segment.ID
 	bridge, device int          // These are link indexes, or 0.
 	floods         []netip.Addr // Unlike peers, it includes the addresses that belong to no node.
 	misdirected    bool         // The device has forwarding entries with another port or VNI.
@@ -71,10 +72,13 @@ type present struct {
 }
 
 // A port is a link that belongs on a segment's bridge.
-type port struct{ bridge, faults string }
+type port struct {
+	segment segment.ID
+	faults  string
+}
 
 func (p port) String() string {
-	return hostnet.With("port of "+p.bridge, p.faults != "", "("+p.faults+")")
+	return hostnet.With("port of "+p.segment.Bridge(), p.faults != "", "("+p.faults+")")
 }
 
 // attach connects the set to an agent, and returns the targets for its engine.
@@ -87,7 +91,7 @@ func (s *Set) attach(a agentSide) []reconcile.Target {
 		Expected: func(_, _ string) bool { return true },
 		Format:   func(key, devices string) string { return fmt.Sprintf("%s: [%s]", key, devices) },
 	})
-	k.segments = batch.Table("segments", k.kernel.segmentStore(), reconcile.TableOptions[string, state]{
+	k.segments = batch.Table("segments", k.kernel.segmentStore(), reconcile.TableOptions[segment.ID, state]{
 		After: a.rules.Essential, Unaffected: true, Equal: state.equal, BatchSize: 8,
 	})
 	k.remotes = batch.Table("segment peers", k.kernel.remoteStore(), reconcile.TableOptions[netip.Addr, struct{}]{
@@ -98,7 +102,7 @@ func (s *Set) attach(a agentSide) []reconcile.Target {
 	k.handovers.Replace(map[string]string{formerDevices: ""})
 	k.ports.Replace(nil)
 
-	// The names of the bridges depend on the network, which was unknown so far.
+	// The IDs depend on the network, which was unknown so far.
 	early := s.claims.byName
 	s.claims = newClaims(segment.Of(a.network))
 	for name, c := range early {
@@ -128,17 +132,17 @@ func (s *Set) changeNodes(self *overlay.Peer, c overlay.Change) {
 }
 
 // observed records all segments that the kernel has, and returns them in the form of the desired ones.
-func (s *Set) observed(found map[string]present, obstacles reconcile.Findings) map[string]state {
+func (s *Set) observed(found map[segment.ID]present, obstacles reconcile.Findings) map[segment.ID]state {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 
 	before := s.present
-	s.present = make(map[string]present, len(found))
+	s.present = make(map[segment.ID]present, len(found))
 	s.obstacles = obstacles
 	clear(s.vnis)
 
-	seen := make(map[string]state, len(found))
-	for bridge, have := range found {
+	seen := make(map[segment.ID]state, len(found))
+	for id, have := range found {
 		have.peers = s.nodes.known(have.floods)
 		if len(have.peers) == len(have.floods) {
 			have.floods = have.peers // That may be the list which all segments share.
@@ -146,12 +150,12 @@ func (s *Set) observed(found map[string]present, obstacles reconcile.Findings) m
 			s.trigger(s.remotes)
 		}
 		if have.faults != "" {
-			have.failure = before[bridge].failure
+			have.failure = before[id].failure
 		}
 
-		s.record(bridge, have)
-		s.adopt(bridge, have.state)
-		seen[bridge] = have.state
+		s.record(have)
+		s.adopt(id, have.state)
+		seen[id] = have.state
 	}
 	return seen
 }
@@ -175,15 +179,15 @@ func (s *Set) publish(affected map[*claim]bool) {
 		return
 	}
 
-	changed := map[string]state{}
-	var unwanted []string
+	changed := map[segment.ID]state{}
+	var unwanted []segment.ID
 	for c := range affected {
 		s.review(c.name)
 		s.checkHandover(c.VNI)
-		if want := s.decide(c.bridge); want != nil {
-			changed[c.bridge] = s.stateOf(want)
+		if want := s.decide(c.id); want != nil {
+			changed[c.id] = s.stateOf(want)
 		} else {
-			unwanted = append(unwanted, c.bridge)
+			unwanted = append(unwanted, c.id)
 		}
 	}
 
@@ -204,13 +208,13 @@ func (s *Set) publishAll() {
 	for name, c := range s.claims.byName {
 		s.review(name)
 		s.checkHandover(c.VNI)
-		s.decide(c.bridge)
+		s.decide(c.id)
 	}
 
-	all := map[string]state{}
-	for bridge := range s.wanted {
-		if want := s.decide(bridge); want != nil {
-			all[bridge] = s.stateOf(want)
+	all := map[segment.ID]state{}
+	for id := range s.wanted {
+		if want := s.decide(id); want != nil {
+			all[id] = s.stateOf(want)
 		}
 	}
 
@@ -223,75 +227,73 @@ func (s *Set) publishAll() {
 	}
 }
 
-// inDoubt reports whether the declarations fail to say what should become of a bridge: they are incomplete, or the one
-// for this bridge has been refused. Its segment then stays as it is.
-func (s *Set) inDoubt(bridge string) bool {
-	c := s.claims.byBridge[bridge].holder()
-	if c == nil {
-		return !s.complete
+// inDoubt reports whether the declarations fail to say what should become of a segment: they have not arrived, or its
+// own has been refused. It then stays as it is.
+func (s *Set) inDoubt(id segment.ID) bool {
+	if c := s.claims.byID[id]; c != nil {
+		return s.claims.refusal(c) != nil
 	}
-	return s.claims.refusal(c) != nil
+	return !s.complete
 }
 
-// decide returns the segment that belongs on a bridge, or nil, and records it.
-func (s *Set) decide(bridge string) *claim {
-	switch c := s.claims.byBridge[bridge].holder(); {
-	case s.inDoubt(bridge):
+// decide returns the claim that this node should carry out for a segment, or nil, and records it.
+func (s *Set) decide(id segment.ID) *claim {
+	switch c := s.claims.byID[id]; {
+	case s.inDoubt(id):
 	case c != nil && c.spans(s.node):
-		s.wanted[bridge] = c
+		s.wanted[id] = c
 	default:
-		delete(s.wanted, bridge)
+		delete(s.wanted, id)
 	}
-	return s.wanted[bridge]
+	return s.wanted[id]
 }
 
 // adopt makes the present state of a segment the desired one, if it is in doubt and has none. The engine then repairs
 // it like any other.
-func (s *Set) adopt(bridge string, have state) {
-	renamed := s.claims.links.BridgeFor(bridge) == ""
-	worthKeeping := have.vni != 0 && !renamed && !s.claims.passed(have.vni, bridge)
-	if !worthKeeping || s.wanted[bridge] != nil || !s.inDoubt(bridge) {
+func (s *Set) adopt(id segment.ID, have state) {
+	worthKeeping := have.vni != 0 && s.claims.links.Owns(id) && !s.claims.passed(have.vni, id)
+	if !worthKeeping || s.wanted[id] != nil || !s.inDoubt(id) {
 		return
 	}
 
-	c := &claim{Segment: Segment{VNI: have.vni, Nodes: []string{s.node}}, bridge: bridge, label: have.label}
+	c := &claim{Segment: Segment{VNI: have.vni, Nodes: []string{s.node}}, id: id, label: have.label}
 	for _, address := range have.peers {
 		c.Nodes = append(c.Nodes, s.nodes.names[address])
 	}
-	s.wanted[bridge] = c
-	s.segments.Set(bridge, s.stateOf(c))
+	s.wanted[id] = c
+	s.segments.Set(id, s.stateOf(c))
 }
 
 // abandon reports whether a segment's VNI has passed to another, and then makes sure that its devices do not return.
-func (s *Set) abandon(bridge string, vni int) bool {
-	passed := s.claims.passed(vni, bridge)
-	if want := s.wanted[bridge]; passed && want != nil && want.VNI == vni {
-		delete(s.wanted, bridge)
-		s.segments.Amend(nil, []string{bridge})
+func (s *Set) abandon(id segment.ID, vni int) bool {
+	passed := s.claims.passed(vni, id)
+	if want := s.wanted[id]; passed && want != nil && want.VNI == vni {
+		delete(s.wanted, id)
+		s.segments.Amend(nil, []segment.ID{id})
 	}
 	return passed
 }
 
 // checkHandover has the device with a VNI removed, if another segment holds that.
 func (s *Set) checkHandover(vni int) {
-	if bridge, exists := s.vnis[vni]; exists && s.claims.passed(vni, bridge) {
+	if id, exists := s.vnis[vni]; exists && s.claims.passed(vni, id) {
 		s.trigger(s.handovers)
 	}
 }
 
 // record notes what the kernel has of a segment.
-func (s *Set) record(bridge string, have present) {
-	s.forget(bridge)
-	s.present[bridge] = have
+func (s *Set) record(have present) {
+	s.forget(have.id)
+	s.present[have.id] = have
 	if have.device != 0 {
-		s.vnis[have.vni] = bridge
+		s.vnis[have.vni] = have.id
 		s.checkHandover(have.vni)
 	}
 }
 
-func (s *Set) forget(bridge string) {
-	if vni := s.present[bridge].vni; s.vnis[vni] == bridge {
+func (s *Set) forget(id segment.ID) {
+	if vni := s.present[id].vni; s.vnis[vni] == id {
 		delete(s.vnis, vni)
 	}
-	delete(s.present, bridge)
+	delete(s.present, id)
 }

@@ -6,7 +6,6 @@ import (
 	"fmt"
 	"net/netip"
 	"slices"
-	"strings"
 	"sync"
 
 	"github.com/cnikit/cnikit/internal/kernel/nl"
@@ -14,9 +13,6 @@ import (
 	"github.com/cnikit/cnikit/overlay/internal/hostnet"
 	"github.com/cnikit/cnikit/reconcile"
 )
-
-// aliasPrefix begins the alias of each bridge and VXLAN device. The segment's quoted name follows.
-const aliasPrefix = "cnikit segment "
 
 // kernel is the shared part of the stores.
 type kernel struct {
@@ -27,13 +23,13 @@ type kernel struct {
 	// mu is held during each read or write, so that an event is never compared with a half-made segment. It is taken
 	// before the set's lock, and guards the rest.
 	mu       sync.Mutex
-	underlay underlay        // The last observation has used it.
-	owned    map[int]string  // It has the key of each bridge and VXLAN device by link index; see keyOf.
-	awaited  map[string]bool // Ports wait for these bridges.
+	underlay underlay            // The last observation has used it.
+	owned    map[int]segment.ID  // It has the key of each bridge and VXLAN device by link index; see keyOf.
+	awaited  map[segment.ID]bool // Ports wait for these segments.
 }
 
 func newKernel(s *Set, network string) *kernel {
-	return &kernel{set: s, names: segment.Of(network), owned: map[int]string{}, awaited: map[string]bool{}}
+	return &kernel{set: s, names: segment.Of(network), owned: map[int]segment.ID{}, awaited: map[segment.ID]bool{}}
 }
 
 // do calls fn with the connection, and with k.mu held.
@@ -78,27 +74,31 @@ func writing[K comparable, V any](k *kernel,
 
 func (k *kernel) close() { k.dialer.Close() }
 
-// keyOf returns the key of one of the network's bridges or VXLAN devices, and "" for any other link. The key is the
-// name of the segment's bridge. A link that was renamed has its own name as the key, which no segment wants.
+// keyOf returns the segment of one of the network's bridges or VXLAN devices, and "" for any other link.
 //
 // Our links have a name, a group and an alias. Two of them suffice, because another program may have changed one, and
-// the kernel ignores an alias in the request that creates a link.
-func (k *kernel) keyOf(l nl.SwitchLink) string {
+// the kernel ignores an alias in the request that creates a link. But only name and alias together prove the segment.
+func (k *kernel) keyOf(l nl.SwitchLink) segment.ID {
+	id, _ := segment.ParseAlias(l.Alias)
 	bridge := k.names.BridgeFor(l.Name)
 	named := bridge != "" && (l.Kind == "bridge") == (l.Name == bridge)
 	grouped := l.Group == k.names.Group()
-	marked := strings.HasPrefix(l.Alias, aliasPrefix)
-	recognized := grouped || marked
 
 	switch {
 	case l.Kind != "bridge" && l.Kind != "vxlan":
-	case named && recognized:
-		return bridge
-	case grouped && marked:
-		return l.Name + " (renamed)"
+		return ""
+	case id != "" && !k.names.Owns(id): // Another network may have our names and our group.
+		return ""
+	case named && bridge == id.Bridge():
+		return id
+	case grouped && (named || id != ""):
+		return strayKey(l)
 	}
 	return ""
 }
+
+// strayKey returns the key of one of our links that has lost its name or its alias. No segment wants that key.
+func strayKey(l nl.SwitchLink) segment.ID { return segment.ID(l.Name + " (stray)") }
 
 // An underlay has what all segments take from the link to the other nodes.
 type underlay struct {

@@ -7,6 +7,7 @@ import (
 	"errors"
 	"net/netip"
 
+	"github.com/cnikit/cnikit/internal/segment"
 	"github.com/cnikit/cnikit/overlay/internal/batch"
 )
 
@@ -21,14 +22,14 @@ func (*kernel) watch(context.Context) error { return errors.ErrUnsupported }
 
 func (*kernel) close() {}
 
-func (*kernel) countPorts() map[string]int { return nil }
+func (*kernel) countPorts() map[segment.ID]int { return nil }
 
 func (*kernel) handoverStore() batch.Store[string, string] {
 	return batch.Failing[string, string](errors.ErrUnsupported)
 }
 
-func (*kernel) segmentStore() batch.Store[string, state] {
-	return batch.Failing[string, state](errors.ErrUnsupported)
+func (*kernel) segmentStore() batch.Store[segment.ID, state] {
+	return batch.Failing[segment.ID, state](errors.ErrUnsupported)
 }
 
 func (*kernel) remoteStore() batch.Store[netip.Addr, struct{}] {

@@ -13,14 +13,15 @@ import (
 
 	"github.com/cnikit/cnikit/internal/inet"
 	"github.com/cnikit/cnikit/internal/kernel/nl"
+	"github.com/cnikit/cnikit/internal/segment"
 	"github.com/cnikit/cnikit/overlay/internal/batch"
 	"github.com/cnikit/cnikit/overlay/internal/hostnet"
 	"github.com/cnikit/cnikit/reconcile"
 )
 
 // segmentStore returns the store of the segments' bridges, VXLAN devices and flood lists.
-func (k *kernel) segmentStore() batch.Store[string, state] {
-	write := func(ctx context.Context, writes []reconcile.Write[string, state]) error {
+func (k *kernel) segmentStore() batch.Store[segment.ID, state] {
+	write := func(ctx context.Context, writes []reconcile.Write[segment.ID, state]) error {
 		if writes[0].Op == reconcile.Remove {
 			return k.do(func(conn *hostnet.Conn) error { return k.deleteSegments(conn, writes) })
 		}
@@ -34,19 +35,19 @@ func (k *kernel) segmentStore() batch.Store[string, state] {
 			return err
 		}
 
-		return writing(k, func(conn *hostnet.Conn, w reconcile.Write[string, state]) error {
+		return writing(k, func(conn *hostnet.Conn, w reconcile.Write[segment.ID, state]) error {
 			return k.applySegment(conn, w.Key, w.Desired, u)
 		})(ctx, writes)
 	}
-	return batch.Store[string, state]{Read: reading(k, k.observeSegments), Write: write}
+	return batch.Store[segment.ID, state]{Read: reading(k, k.observeSegments), Write: write}
 }
 
 // A pair has the links of one segment. Either may be the zero value.
 type pair struct{ bridge, device nl.SwitchLink }
 
 // pairs returns the network's links by key.
-func (k *kernel) pairs(links []nl.SwitchLink) map[string]pair {
-	all := map[string]pair{}
+func (k *kernel) pairs(links []nl.SwitchLink) map[segment.ID]pair {
+	all := map[segment.ID]pair{}
 	for _, l := range links {
 		key := k.keyOf(l)
 		if key == "" {
@@ -65,7 +66,7 @@ func (k *kernel) pairs(links []nl.SwitchLink) map[string]pair {
 }
 
 // observeSegments reads all segments. It discards an interrupted dump, because Bridge and the events rely on all links.
-func (k *kernel) observeSegments(conn *hostnet.Conn) (map[string]state, error) {
+func (k *kernel) observeSegments(conn *hostnet.Conn) (map[segment.ID]state, error) {
 	u, err := k.readUnderlay(conn)
 	if err != nil || !u.local.IsValid() {
 		return nil, err
@@ -75,17 +76,18 @@ func (k *kernel) observeSegments(conn *hostnet.Conn) (map[string]state, error) {
 		return nil, err
 	}
 
-	found := map[string]present{}
+	found := map[segment.ID]present{}
 	for key, p := range k.pairs(links) {
-		if found[key], err = k.observeSegment(conn, p, u); err != nil {
+		found[key], err = k.observeSegment(conn, key, p, u)
+		if err != nil {
 			return nil, err
 		}
 	}
 
 	k.underlay = u
 	clear(k.owned)
-	for key, have := range found {
-		k.own(key, have)
+	for _, have := range found {
+		k.own(have)
 	}
 
 	obstacles := k.obstacles(conn, links)
@@ -93,9 +95,9 @@ func (k *kernel) observeSegments(conn *hostnet.Conn) (map[string]state, error) {
 }
 
 // observeSegment compares a segment's links with the settings that all must have, and reads its flood list.
-func (k *kernel) observeSegment(conn *hostnet.Conn, p pair, u underlay) (present, error) {
-	label := strings.TrimPrefix(cmp.Or(p.bridge.Alias, p.device.Alias), aliasPrefix)
-	have := present{state: state{label: label, vni: p.device.VNI}, bridge: p.bridge.Index, device: p.device.Index}
+func (k *kernel) observeSegment(conn *hostnet.Conn, id segment.ID, p pair, u underlay) (present, error) {
+	_, label := segment.ParseAlias(cmp.Or(p.bridge.Alias, p.device.Alias))
+	have := present{id: id, state: state{label: label, vni: p.device.VNI}, bridge: p.bridge.Index, device: p.device.Index}
 
 	var faults []string
 	for i, l := range []nl.SwitchLink{p.bridge, p.device} {
@@ -116,9 +118,9 @@ func (k *kernel) observeSegment(conn *hostnet.Conn, p pair, u underlay) (present
 }
 
 // own records the links of a segment, so that their events are recognized.
-func (k *kernel) own(key string, have present) {
-	k.owned[have.bridge] = key
-	k.owned[have.device] = key
+func (k *kernel) own(have present) {
+	k.owned[have.bridge] = have.id
+	k.owned[have.device] = have.id
 	delete(k.owned, 0)
 }
 
@@ -157,7 +159,7 @@ func (all repairs) run() error {
 // repairs returns what a bridge or VXLAN device of a segment needs, in the order in which it is safe.
 func (k *kernel) repairs(conn *hostnet.Conn, l nl.SwitchLink, of present, u underlay) repairs {
 	link, isDevice := l.Link(), l.Kind == "vxlan"
-	group, alias := k.names.Group(), aliasPrefix+of.label
+	group, alias := k.names.Group(), of.id.Alias(of.label)
 
 	// New pods get the bridge's MTU. That of the device is never lowered, because it would then drop the full-size
 	// frames of running pods in silence.
@@ -213,21 +215,21 @@ func stopIPv6(conn *hostnet.Conn, l nl.SwitchLink) error {
 }
 
 // applySegment creates or repairs a segment. It reads the links again, because the observation may be old.
-func (k *kernel) applySegment(conn *hostnet.Conn, bridge string, want state, u underlay) error {
+func (k *kernel) applySegment(conn *hostnet.Conn, id segment.ID, want state, u underlay) error {
 	var have present
 	var abandoned bool
 	k.set.locked(func() {
-		have = k.set.present[bridge]
-		abandoned = k.set.abandon(bridge, want.vni)
+		have = k.set.present[id]
+		abandoned = k.set.abandon(id, want.vni)
 	})
 	if abandoned {
 		return nil
 	}
 
-	have.label = want.label
-	err := k.ensureBridge(conn, bridge, &have, u)
+	have.id, have.label = id, want.label
+	err := k.ensureBridge(conn, &have, u)
 	if err == nil {
-		err = k.ensureDevice(conn, bridge, want.vni, &have, u)
+		err = k.ensureDevice(conn, want.vni, &have, u)
 	}
 	if err == nil {
 		err = k.writeFloodList(conn, &have, want.peers)
@@ -243,13 +245,14 @@ func (k *kernel) applySegment(conn *hostnet.Conn, bridge string, want state, u u
 	} else {
 		have.faults = "incomplete"
 	}
-	k.own(bridge, have)
-	k.set.locked(func() { k.set.record(bridge, have) })
+	k.own(have)
+	k.set.locked(func() { k.set.record(have) })
 	return err
 }
 
-func (k *kernel) ensureBridge(conn *hostnet.Conn, name string, have *present, u underlay) error {
-	l, err := k.find(conn, name)
+func (k *kernel) ensureBridge(conn *hostnet.Conn, have *present, u underlay) error {
+	name := have.id.Bridge()
+	l, err := k.find(conn, name, have.id)
 	if err == nil && l.Index == 0 {
 		l, err = k.create(conn, nl.SwitchLink{Kind: "bridge", Name: name})
 	}
@@ -257,16 +260,16 @@ func (k *kernel) ensureBridge(conn *hostnet.Conn, name string, have *present, u 
 		return err
 	}
 
-	if k.awaited[name] {
+	if k.awaited[have.id] {
 		k.set.trigger(k.set.ports)
 	}
 	have.bridge = l.Index
 	return k.repairs(conn, l, *have, u).run()
 }
 
-func (k *kernel) ensureDevice(conn *hostnet.Conn, bridge string, vni int, have *present, u underlay) error {
-	name := k.names.Device(bridge)
-	l, err := k.find(conn, name)
+func (k *kernel) ensureDevice(conn *hostnet.Conn, vni int, have *present, u underlay) error {
+	name := k.names.Device(have.id.Bridge())
+	l, err := k.find(conn, name, have.id)
 	if err != nil {
 		return err
 	}
@@ -295,13 +298,17 @@ func (k *kernel) ensureDevice(conn *hostnet.Conn, bridge string, vni int, have *
 	return err
 }
 
-// find returns our link with a name, or the zero value if the name is free.
-func (k *kernel) find(conn *hostnet.Conn, name string) (nl.SwitchLink, error) {
+// find returns a segment's link, or the zero value if its name is free. It deletes a stray link with that name, which
+// may have the ports of another segment.
+func (k *kernel) find(conn *hostnet.Conn, name string, id segment.ID) (nl.SwitchLink, error) {
 	l, err := conn.SwitchLink(0, name)
-	if l.Index != 0 && k.keyOf(l) != k.names.BridgeFor(name) {
-		return nl.SwitchLink{}, nameTaken(name, l)
+	switch key := k.keyOf(l); {
+	case l.Index == 0, key == id:
+		return l, err
+	case key == strayKey(l):
+		return nl.SwitchLink{}, k.deleteLinks(conn, l)
 	}
-	return l, err
+	return nl.SwitchLink{}, nameTaken(name, l)
 }
 
 // create creates a link in the network's group, and returns it as the kernel has it.

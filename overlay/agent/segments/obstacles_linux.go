@@ -25,7 +25,7 @@ func (k *kernel) obstacles(conn *hostnet.Conn, links []nl.SwitchLink) (found rec
 			bound = bound || listens
 			switch {
 			case k.keyOf(l) != "":
-			case s.wanted[k.names.BridgeFor(l.Name)] != nil:
+			case s.wantsName(l.Name):
 				found = append(found, nameTaken(l.Name, l))
 			case onPort && s.claims.byVNI[l.VNI] != nil:
 				found = append(found, k.vniTaken(l))
@@ -43,6 +43,12 @@ func (k *kernel) obstacles(conn *hostnet.Conn, links []nl.SwitchLink) (found rec
 		found = append(found, k.portTaken("a program on this node"))
 	}
 	return found
+}
+
+// wantsName reports whether a segment of this node needs a link name. It is called with s.mu held.
+func (s *Set) wantsName(link string) bool {
+	c := s.claims.byBridge[s.claims.links.BridgeFor(link)].holder()
+	return c != nil && s.wanted[c.id] != nil
 }
 
 // explain names the user of a VNI or of the port, after the kernel has refused a device. Without one, it returns cause.

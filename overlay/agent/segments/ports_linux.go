@@ -21,7 +21,7 @@ func (k *kernel) portStore() batch.Store[string, port] {
 
 		want := make(map[string]port, len(seen))
 		for name, have := range seen {
-			want[name] = port{bridge: have.bridge}
+			want[name] = port{segment: have.segment}
 		}
 		k.set.ports.Replace(want)
 		return seen, nil
@@ -53,38 +53,38 @@ func (k *kernel) readPorts(conn *hostnet.Conn) (map[string]port, error) {
 
 	seen := map[string]port{}
 	for _, l := range links {
-		bridge, repairs, err := k.portRepairs(conn, l)
+		id, repairs, err := k.portRepairs(conn, l)
 		if err != nil {
 			return nil, err
 		}
-		if bridge != "" {
-			seen[l.Name] = port{bridge: bridge, faults: repairs.String()}
+		if id != "" {
+			seen[l.Name] = port{segment: id, faults: repairs.String()}
 		}
 	}
 	return seen, nil
 }
 
-// portRepairs returns the bridge to which a link belongs, and what it needs as its port. The bridge is "" if the link
-// is no port of a segment. A port belongs to the first bridge that it joins.
-func (k *kernel) portRepairs(conn *hostnet.Conn, l nl.SwitchLink) (string, repairs, error) {
-	recorded := k.names.BridgeOf(l.AltNames)
-	home, err := k.homeOf(conn, l, recorded)
-	if err != nil || home.Name == "" {
+// portRepairs returns the segment to which a link belongs, and what it needs as its port. The ID is "" if the link is
+// no port of a segment. A port belongs to the first segment that it joins.
+func (k *kernel) portRepairs(conn *hostnet.Conn, l nl.SwitchLink) (segment.ID, repairs, error) {
+	recorded := k.names.OfPort(l.AltNames)
+	id, home, err := k.homeOf(conn, l, recorded)
+	if err != nil || id == "" {
 		return "", nil, err
 	}
 
 	// A port that is down and has no bridge is left to whoever is setting it up, or taking it out of its segment.
 	if !l.Up && l.Master == 0 {
-		return home.Name, nil, nil
+		return id, nil, nil
 	}
 
 	link := l.Link()
-	return home.Name, needed(
+	return id, needed(
 		repair{l.Group != k.names.Group(), "wrong group", func() error {
 			return conn.SetGroup(link, int(k.names.Group()))
 		}},
 		repair{recorded == "", "no alternative name", func() error {
-			return conn.AddAltName(link, segment.PortName(home.Name, l.Name))
+			return conn.AddAltName(link, id.PortName(l.Name))
 		}},
 		repair{l.ARP, "ARP", func() error { return conn.SetARP(link, false) }},
 		repair{l.LinkLocal, "IPv6", func() error { return stopIPv6(conn, l) }},
@@ -97,34 +97,36 @@ func (k *kernel) portRepairs(conn *hostnet.Conn, l nl.SwitchLink) (string, repai
 	), nil
 }
 
-// homeOf returns the bridge that a link has recorded, or else its master if that is one of our bridges. A recorded
-// bridge that is missing has only its name, and its return triggers the ports.
-func (k *kernel) homeOf(conn *hostnet.Conn, l nl.SwitchLink, recorded string) (home nl.SwitchLink, err error) {
+// homeOf returns the segment that a link has recorded, or else that of its master, and the segment's bridge. A missing
+// bridge is the zero value, and its return triggers the ports.
+func (k *kernel) homeOf(conn *hostnet.Conn, l nl.SwitchLink, recorded segment.ID) (segment.ID, nl.SwitchLink, error) {
+	var none nl.SwitchLink
 	switch {
 	case k.keyOf(l) != "":
-		return home, nil
 	case recorded != "":
-		home, err = conn.SwitchLink(0, recorded)
-	case l.Master != 0:
-		home, err = conn.SwitchLink(l.Master, "")
-	}
-
-	if home.Index != 0 && k.keyOf(home) == home.Name {
-		return home, nil
-	}
-	if recorded != "" {
+		bridge, err := conn.SwitchLink(0, recorded.Bridge())
+		if k.keyOf(bridge) == recorded {
+			return recorded, bridge, nil
+		}
 		k.awaited[recorded] = true
+		return recorded, none, err
+	case l.Master != 0:
+		bridge, err := conn.SwitchLink(l.Master, "")
+		if id := k.keyOf(bridge); k.names.Owns(id) {
+			return id, bridge, nil
+		}
+		return "", none, err
 	}
-	return nl.SwitchLink{Name: recorded}, err
+	return "", none, nil
 }
 
-// countPorts returns the number of ports that belong to each bridge.
-func (k *kernel) countPorts() map[string]int {
-	counts := map[string]int{}
+// countPorts returns the number of ports that belong to each segment.
+func (k *kernel) countPorts() map[segment.ID]int {
+	counts := map[segment.ID]int{}
 	_ = k.do(func(conn *hostnet.Conn) error { // The table of the ports reports the error.
 		ports, err := k.readPorts(conn)
 		for _, p := range ports {
-			counts[p.bridge]++
+			counts[p.segment]++
 		}
 		return err
 	})

@@ -11,7 +11,6 @@ import (
 	"github.com/cnikit/cnikit/cni"
 	"github.com/cnikit/cnikit/cni/cnitest"
 	"github.com/cnikit/cnikit/internal/kernel/nl"
-	"github.com/cnikit/cnikit/internal/segment"
 	"github.com/cnikit/cnikit/internal/test/rig"
 	"github.com/cnikit/cnikit/overlay"
 )
@@ -47,6 +46,7 @@ func drifts() []string {
 	all := []string{
 		"ip link del BRIDGE", "ip link del DEVICE", "ip link set BRIDGE down", "ip link set DEVICE down",
 		"ip link set BRIDGE group 5", "ip link set DEVICE group 5", "ip link set BRIDGE alias mine",
+		"ip link set DEVICE alias mine",
 		"ip link set BRIDGE mtu 1300", "ip link set DEVICE mtu 1000", "ip link set BRIDGE arp on",
 		"ip link set BRIDGE type bridge stp_state 1", "ip link set DEVICE addrgenmode eui64",
 		"ip link set DEVICE nomaster", "ip link set DEVICE master RED", "ip link set DEVICE type vxlan nolearning",
@@ -54,11 +54,11 @@ func drifts() []string {
 		"ip link set DEVICE down name other", "ip link set BRIDGE down name other",
 		"bridge fdb del 00:00:00:00:00:00 dev DEVICE dst 192.0.2.2", flood + "192.0.2.66", flood + "192.0.2.2 vni 200",
 		"ip link set PORT nomaster", "ip link set PORT master RED", "ip link set PORT group 0", "ip link set PORT arp on",
-		"ip link property del dev PORT altname BRIDGE-PORT",
+		"ip link property del dev PORT altname ALTNAME",
 	}
 
 	replacer := strings.NewReplacer("BRIDGE", names.Bridge("blue"), "DEVICE", deviceOf("blue"),
-		"RED", names.Bridge("red"), "PORT", portOf("blue", 1))
+		"RED", names.Bridge("red"), "PORT", portOf("blue", 1), "ALTNAME", names.ID("blue").PortName(portOf("blue", 1)))
 	for i, command := range all {
 		all[i] = replacer.Replace(command)
 		if before, _, renames := strings.Cut(all[i], " down name "); renames { // Old kernels need two requests.
@@ -183,14 +183,14 @@ func TestATapBecomesAPort(t *testing.T) {
 	a.await("the port is repaired", func() bool { return !strings.Contains(a.IP("addr show tap0"), "inet6") })
 	tap := a.link("tap0")
 	assert.Equal(t, names.Group(), tap.Group)
-	assert.Equal(t, []string{segment.PortName(names.Bridge("blue"), "tap0")}, tap.AltNames)
+	assert.Equal(t, []string{names.ID("blue").PortName("tap0")}, tap.AltNames)
 	assert.False(t, tap.ARP || tap.LinkLocal)
 
 	// The package comment has these steps.
 	a.IP("link set tap0 down nomaster", "link property del dev tap0 altname "+tap.AltNames[0],
 		"link set tap0 master "+names.Bridge("red")+" up")
 	a.await("the port belongs to red", func() bool {
-		return names.BridgeOf(a.link("tap0").AltNames) == names.Bridge("red")
+		return names.OfPort(a.link("tap0").AltNames) == names.ID("red")
 	})
 	a.idle()
 	assert.Equal(t, a.bridge("red").Index, a.link("tap0").Master)

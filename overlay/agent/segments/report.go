@@ -8,6 +8,7 @@ import (
 	"strings"
 
 	"github.com/cnikit/cnikit/internal/codes"
+	"github.com/cnikit/cnikit/internal/segment"
 	"github.com/cnikit/cnikit/overlay/agent"
 	"github.com/cnikit/cnikit/reconcile"
 )
@@ -98,27 +99,27 @@ func (s *Set) tables() []agent.Table {
 	defer s.mu.Unlock()
 
 	var rows [][]string
-	add := func(label string, vni int, bridge, phase, reason string) {
-		have := s.present[bridge]
-		if have.bridge == 0 && ports[bridge] == 0 {
+	add := func(label string, vni int, id segment.ID, phase, reason string) {
+		have, bridge := s.present[id], id.Bridge()
+		if have.bridge == 0 && ports[id] == 0 {
 			bridge = ""
 		}
 		rows = append(rows, []string{
-			strings.Trim(label, `"`), strconv.Itoa(vni), bridge, strconv.Itoa(len(have.floods)), strconv.Itoa(ports[bridge]),
+			strings.Trim(label, `"`), strconv.Itoa(vni), bridge, strconv.Itoa(len(have.floods)), strconv.Itoa(ports[id]),
 			phase, reason,
 		})
 	}
 
 	for name, c := range s.claims.byName {
 		reason := s.flawed[name].Code
-		if failure := s.present[c.bridge].failure; failure != nil {
+		if failure := s.present[c.id].failure; failure != nil {
 			reason = failure.Error()
 		}
-		add(c.label, c.VNI, c.bridge, s.phase(c), reason)
+		add(c.label, c.VNI, c.id, s.phase(c), reason)
 	}
-	for bridge, have := range s.present {
-		if s.claims.byBridge[bridge] == nil {
-			add(have.label, have.vni, bridge, "undeclared", "")
+	for id, have := range s.present {
+		if s.claims.byID[id] == nil {
+			add(have.label, have.vni, id, "undeclared", "")
 		}
 	}
 

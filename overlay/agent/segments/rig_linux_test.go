@@ -261,7 +261,7 @@ func (n *node) pod(name string, number int) *rig.Host {
 	n.IP(
 		fmt.Sprintf("link add %s mtu %d group %d type veth peer name eth0 address %s mtu %[2]d netns %[5]s",
 			port, bridge.MTU, bridge.Group, podMAC(number), pod.Path()),
-		fmt.Sprintf("link property add dev %s altname %s", port, segment.PortName(bridge.Name, port)),
+		fmt.Sprintf("link property add dev %s altname %s", port, names.ID(name).PortName(port)),
 		fmt.Sprintf("link set %s arp off addrgenmode none", port),
 		fmt.Sprintf("link set %s master %s", port, bridge.Name),
 		fmt.Sprintf("link set %s up", port))

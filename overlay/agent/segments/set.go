@@ -50,9 +50,9 @@ type Set struct {
 	claims    claims
 	complete  bool // Replace has been called.
 	nodes     nodes
-	wanted    map[string]*claim            // These segments belong on this node. The key is the bridge.
-	present   map[string]present           // The kernel has these. The key is the bridge.
-	vnis      map[int]string               // It has the bridge of each present VXLAN device.
+	wanted    map[segment.ID]*claim        // These segments belong on this node.
+	present   map[segment.ID]present       // The kernel has these.
+	vnis      map[int]segment.ID           // It has the segment of each present VXLAN device.
 	flawed    map[string]reconcile.Finding // It has the findings of the declarations, by name.
 	obstacles reconcile.Findings           // The last observation has found them.
 	*keeper                                // It is nil until the agent starts.
@@ -62,7 +62,7 @@ type Set struct {
 func New(o Options) *Set {
 	return &Set{
 		port: cmp.Or(o.Port, defaultPort), claims: newClaims(segment.Links{}), nodes: newNodes(),
-		wanted: map[string]*claim{}, present: map[string]present{}, vnis: map[int]string{},
+		wanted: map[segment.ID]*claim{}, present: map[segment.ID]present{}, vnis: map[int]segment.ID{},
 		flawed: map[string]reconcile.Finding{},
 	}
 }
@@ -166,7 +166,7 @@ func (s *Set) usableBridge(name string) (string, error) {
 	if !errors.As(err, new(permanent)) && s.nodes.self.IsValid() && !s.rulesStatus().Converged {
 		err = errors.New("the rules that close it are not in place; see the status of the node's agent")
 	}
-	return c.bridge, err
+	return c.id.Bridge(), err
 }
 
 // rulesStatus returns the state of the rules that close the segments.
@@ -181,7 +181,7 @@ func (s *Set) rulesStatus() reconcile.TargetStatus {
 
 // unusable returns the reason why a declared segment doesn't work on this node, or nil.
 func (s *Set) unusable(c *claim) error {
-	have := s.present[c.bridge]
+	have := s.present[c.id]
 	switch refused := s.claims.refusal(c); {
 	case refused != nil:
 		return permanent{fmt.Errorf("%s; %s", refused.reason, refused.fix)}

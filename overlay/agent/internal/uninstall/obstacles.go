@@ -56,15 +56,19 @@ func (r removal) podsLeft(links []netif.Link) error {
 // alias would name the tenant's network. It has the segments' group even after its bridge was deleted, unless another
 // program has attached it.
 func segmentPorts(network string, links []netif.Link) func(netif.Link) bool {
-	group := segment.Of(network).Group()
+	names := segment.Of(network)
 	inGroup := map[int]bool{}
+	ofOtherNetwork := map[int]bool{} // Two networks may have the same group.
 	for _, link := range links {
-		inGroup[link.Index] = link.Group == group
+		id, _ := segment.ParseAlias(link.Alias)
+		inGroup[link.Index] = link.Group == names.Group()
+		ofOtherNetwork[link.Index] = id != "" && !names.Owns(id)
 	}
 
 	return func(link netif.Link) bool {
 		isAgents := link.Kind == "bridge" || link.Kind == "vxlan"
-		return !isAgents && (inGroup[link.Index] || inGroup[link.Master])
+		isMarked := inGroup[link.Index] || inGroup[link.Master]
+		return isMarked && !isAgents && !ofOtherNetwork[link.Master]
 	}
 }
 
