@@ -111,15 +111,27 @@ func (k *kernel) handoverStore() batch.Store[string, string] {
 	}
 
 	write := func(conn *hostnet.Conn, _ reconcile.Write[string, string]) error {
-		defer k.set.trigger(k.set.segments)
 		former, err := k.formerDevices(conn)
-		return errors.Join(err, k.deleteLinks(conn, former...))
+		err = errors.Join(err, k.deleteLinks(conn, former...))
+		if err != nil {
+			k.current = false // Some of the devices may be gone.
+			return err
+		}
+
+		k.set.locked(func() {
+			for _, l := range former {
+				k.set.forgetDevice(k.keyOf(l))
+			}
+		})
+		k.noteOwnWrite()
+		return nil
 	}
 	return batch.Store[string, string]{Read: reading(k, read), Write: writing(k, write)}
 }
 
+// formerDevices returns the VXLAN devices whose VNI has passed to another segment.
 func (k *kernel) formerDevices(conn *hostnet.Conn) (former []nl.SwitchLink, _ error) {
-	links, err := conn.SwitchLinks()
+	links, err := k.handoverCandidates(conn)
 	k.set.locked(func() {
 		for _, l := range links {
 			if key := k.keyOf(l); key != "" && k.set.claims.passed(l.VNI, key) {
@@ -128,6 +140,23 @@ func (k *kernel) formerDevices(conn *hostnet.Conn) (former []nl.SwitchLink, _ er
 		}
 	})
 	return former, err
+}
+
+// handoverCandidates returns the former devices that the records know. Without current records it returns all links,
+// because a handover must not wait for the table of the segments, which waits for the rules.
+func (k *kernel) handoverCandidates(conn *hostnet.Conn) (links []nl.SwitchLink, _ error) {
+	if !k.current {
+		return conn.SwitchLinks()
+	}
+
+	for _, index := range k.set.passedDevices() {
+		l, err := conn.SwitchLink(index, "")
+		if err != nil {
+			return links, err
+		}
+		links = append(links, l)
+	}
+	return links, nil
 }
 
 // removeAll deletes all bridges and VXLAN devices of a network.

@@ -3,7 +3,6 @@ package segments
 import (
 	"context"
 	"errors"
-	"maps"
 	"net/netip"
 	"slices"
 
@@ -135,10 +134,7 @@ func (k *kernel) remoteStore() batch.Store[netip.Addr, struct{}] {
 
 // removeRemotes removes some sorted addresses from all segments.
 func (k *kernel) removeRemotes(conn *hostnet.Conn, gone []netip.Addr) (err error) {
-	var all []present
-	k.set.locked(func() { all = slices.Collect(maps.Values(k.set.present)) })
-
-	for _, have := range all {
+	for _, have := range k.set.records() {
 		if len(without(gone, have.floods)) < len(gone) {
 			err = errors.Join(err, prune(conn, &have, gone))
 			k.set.locked(func() { k.set.record(have) })

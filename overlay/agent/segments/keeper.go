@@ -61,16 +61,6 @@ func (s state) String() string {
 	return hostnet.With(text, s.faults != "", "("+s.faults+")")
 }
 
-// present is what the kernel had of a segment at the last observation or write.
-type present struct {
-	state
-	id             segment.ID
-	bridge, device int          // These are link indexes, or 0.
-	floods         []netip.Addr // Unlike peers, it includes the addresses that belong to no node.
-	misdirected    bool         // The device has forwarding entries with another port or VNI.
-	failure        error        // The last write has returned it.
-}
-
 // A port is a link that belongs on a segment's bridge.
 type port struct {
 	segment segment.ID
@@ -131,42 +121,6 @@ func (s *Set) changeNodes(self *overlay.Peer, c overlay.Change) {
 	}
 }
 
-// observed records all segments that the kernel has, and returns them in the form of the desired ones.
-func (s *Set) observed(found map[segment.ID]present, obstacles reconcile.Findings) map[segment.ID]state {
-	s.mu.Lock()
-	defer s.mu.Unlock()
-
-	before := s.present
-	s.present = make(map[segment.ID]present, len(found))
-	s.obstacles = obstacles
-	clear(s.vnis)
-
-	seen := make(map[segment.ID]state, len(found))
-	for id, have := range found {
-		have.peers = s.nodes.known(have.floods)
-		if len(have.peers) == len(have.floods) {
-			have.floods = have.peers // That may be the list which all segments share.
-		} else {
-			s.trigger(s.remotes)
-		}
-		if have.faults != "" {
-			have.failure = before[id].failure
-		}
-
-		s.record(have)
-		s.adopt(id, have.state)
-		seen[id] = have.state
-	}
-	return seen
-}
-
-// locked calls fn with s.mu held.
-func (s *Set) locked(fn func()) {
-	s.mu.Lock()
-	defer s.mu.Unlock()
-	fn()
-}
-
 // The remaining methods are called with s.mu held.
 
 func (s *Set) stateOf(c *claim) state {
@@ -222,7 +176,7 @@ func (s *Set) publishAll() {
 	case !s.nodes.self.IsValid():
 	case s.complete:
 		s.segments.Replace(all)
-	default:
+	default: // The adopted segments follow the addresses of their nodes.
 		s.segments.Amend(all, nil)
 	}
 }
@@ -279,21 +233,4 @@ func (s *Set) checkHandover(vni int) {
 	if id, exists := s.vnis[vni]; exists && s.claims.passed(vni, id) {
 		s.trigger(s.handovers)
 	}
-}
-
-// record notes what the kernel has of a segment.
-func (s *Set) record(have present) {
-	s.forget(have.id)
-	s.present[have.id] = have
-	if have.device != 0 {
-		s.vnis[have.vni] = have.id
-		s.checkHandover(have.vni)
-	}
-}
-
-func (s *Set) forget(id segment.ID) {
-	if vni := s.present[id].vni; s.vnis[vni] == id {
-		delete(s.vnis, vni)
-	}
-	delete(s.present, id)
 }

@@ -2,10 +2,7 @@ package segments
 
 import (
 	"context"
-	"errors"
-	"fmt"
 	"net/netip"
-	"slices"
 	"sync"
 
 	"github.com/cnikit/cnikit/internal/kernel/nl"
@@ -26,6 +23,13 @@ type kernel struct {
 	underlay underlay            // The last observation has used it.
 	owned    map[int]segment.ID  // It has the key of each bridge and VXLAN device by link index; see keyOf.
 	awaited  map[segment.ID]bool // Ports wait for these segments.
+	rivals   []nl.SwitchLink     // These links of other programs have our UDP port or one of our names.
+
+	// The engine observes all segments after a handover and before each retry. If both of these are true, the set's
+	// records answer it, and the kernel is not read. A periodic observation that gets this answer is made up for by the
+	// next retry.
+	current  bool // No event has shown a foreign change since the kernel was read.
+	expected bool // Our own write is the reason for the next observation.
 }
 
 func newKernel(s *Set, network string) *kernel {
@@ -126,88 +130,4 @@ func (k *kernel) readUnderlay(conn *hostnet.Conn) (u underlay, _ error) {
 	link, err = hostnet.LikelyUplink(conn, link, u.local)
 	u.mtu = hostnet.LesserMTU(hostnet.InnerMTU(link.UsableMTU, hostnet.VXLANOverhead(u.local)), k.set.maxMTU)
 	return u, err
-}
-
-// watch triggers the targets that another program may have changed, until ctx ends. Our own writes, learned MAC
-// addresses and pods that come and go trigger nothing.
-func (k *kernel) watch(ctx context.Context) error {
-	conn, err := k.dialer.Connect("")
-	if err != nil {
-		return fmt.Errorf("watch segments: %w", err)
-	}
-	subscription, err := conn.Events(ctx, nl.LinkEvent, nl.AddrEvent, nl.NeighEvent)
-	if err != nil {
-		return fmt.Errorf("watch segments: %w", err)
-	}
-	defer func() { _ = subscription.Close() }()
-
-	events := []nl.Event{{Kind: nl.Overflow}} // Anything may have changed before we subscribed.
-	for err == nil {
-		if k.do(func(conn *hostnet.Conn) error { return k.handle(conn, events) }) != nil {
-			k.set.trigger(k.set.handovers, k.set.segments, k.set.ports)
-		}
-		events, err = subscription.Receive(ctx)
-	}
-
-	if ctx.Err() != nil {
-		return nil
-	}
-	return fmt.Errorf("watch segments: %w", err)
-}
-
-// handle triggers the targets that some events concern. After an error, they may concern any target.
-func (k *kernel) handle(conn *hostnet.Conn, events []nl.Event) error {
-	links := map[int]bool{}
-	for _, e := range events {
-		switch {
-		case e.Kind == nl.Overflow:
-			return errors.New("events were lost")
-		case e.Kind == nl.LinkEvent:
-			links[e.Link] = true
-		case e.Floods && k.owned[e.Link] != "":
-			k.set.trigger(k.set.segments)
-		}
-	}
-
-	for index := range links {
-		if err := k.handleLink(conn, index); err != nil {
-			return err
-		}
-	}
-
-	if !slices.ContainsFunc(events, func(e nl.Event) bool { return e.Kind != nl.NeighEvent }) {
-		return nil
-	}
-	u, err := k.readUnderlay(conn)
-	if u != k.underlay {
-		k.set.trigger(k.set.segments)
-	}
-	return err
-}
-
-// handleLink reads a link that has changed, and triggers the target that has to repair it.
-func (k *kernel) handleLink(conn *hostnet.Conn, index int) error {
-	l, err := conn.SwitchLink(index, "")
-	if err != nil {
-		return err
-	}
-
-	key := k.keyOf(l)
-	var have present
-	k.set.locked(func() { have = k.set.present[key] })
-
-	drifted := key != "" && len(k.repairs(conn, l, have, k.underlay)) > 0
-	takesPort := key == "" && l.Port == k.set.port
-	switch {
-	case key != k.owned[index]:
-		k.set.trigger(k.set.handovers, k.set.segments)
-	case drifted || takesPort:
-		k.set.trigger(k.set.segments)
-	}
-
-	_, repairs, err := k.portRepairs(conn, l)
-	if len(repairs) > 0 {
-		k.set.trigger(k.set.ports)
-	}
-	return err
 }

@@ -65,37 +65,55 @@ func (k *kernel) pairs(links []nl.SwitchLink) map[segment.ID]pair {
 	return all
 }
 
-// observeSegments reads all segments. It discards an interrupted dump, because Bridge and the events rely on all links.
+// observeSegments returns all segments, and finds what stands in their way.
 func (k *kernel) observeSegments(conn *hostnet.Conn) (map[segment.ID]state, error) {
 	u, err := k.readUnderlay(conn)
 	if err != nil || !u.local.IsValid() {
 		return nil, err
 	}
+
+	recordsSuffice := k.current && k.expected && u == k.underlay
+	k.expected = false
+
+	var found []present
+	if recordsSuffice {
+		found = k.set.records()
+	} else {
+		found, err = k.readSegments(conn, u)
+		k.current = err == nil
+	}
+	if err != nil {
+		return nil, err
+	}
+	return k.set.observed(found, k.obstacles(conn, found, u)), nil
+}
+
+// readSegments discards an interrupted dump, because Bridge and the events rely on all links.
+func (k *kernel) readSegments(conn *hostnet.Conn, u underlay) (found []present, _ error) {
 	links, err := conn.SwitchLinks()
 	if err != nil {
 		return nil, err
 	}
 
-	found := map[segment.ID]present{}
 	for key, p := range k.pairs(links) {
-		found[key], err = k.observeSegment(conn, key, p, u)
+		have, err := k.readSegment(conn, key, p, u)
 		if err != nil {
 			return nil, err
 		}
+		found = append(found, have)
 	}
 
 	k.underlay = u
+	k.rivals = slices.Clone(slices.DeleteFunc(links, func(l nl.SwitchLink) bool { return !k.isRival(l) }))
 	clear(k.owned)
 	for _, have := range found {
 		k.own(have)
 	}
-
-	obstacles := k.obstacles(conn, links)
-	return k.set.observed(found, obstacles), nil
+	return found, nil
 }
 
-// observeSegment compares a segment's links with the settings that all must have, and reads its flood list.
-func (k *kernel) observeSegment(conn *hostnet.Conn, id segment.ID, p pair, u underlay) (present, error) {
+// readSegment compares a segment's links with the settings that all must have, and reads its flood list.
+func (k *kernel) readSegment(conn *hostnet.Conn, id segment.ID, p pair, u underlay) (present, error) {
 	_, label := segment.ParseAlias(cmp.Or(p.bridge.Alias, p.device.Alias))
 	have := present{id: id, state: state{label: label, vni: p.device.VNI}, bridge: p.bridge.Index, device: p.device.Index}
 
@@ -236,7 +254,7 @@ func (k *kernel) applySegment(conn *hostnet.Conn, id segment.ID, want state, u u
 	}
 
 	if err == nil && have.failure != nil { // An obstacle has gone, and only an observation ends its finding.
-		k.set.trigger(k.set.segments)
+		k.noteOwnWrite()
 	}
 
 	have.failure = err
@@ -244,6 +262,7 @@ func (k *kernel) applySegment(conn *hostnet.Conn, id segment.ID, want state, u u
 		have.state = want
 	} else {
 		have.faults = "incomplete"
+		k.expected = true // The engine observes before it tries again.
 	}
 	k.own(have)
 	k.set.locked(func() { k.set.record(have) })
@@ -292,10 +311,7 @@ func (k *kernel) ensureDevice(conn *hostnet.Conn, vni int, have *present, u unde
 	if err == nil {
 		err = k.repairs(conn, l, *have, u).run()
 	}
-	if errors.Is(err, nl.ErrExists) || errors.Is(err, unix.EADDRINUSE) {
-		return k.explain(conn, vni, err)
-	}
-	return err
+	return k.explain(err, vni)
 }
 
 // find returns a segment's link, or the zero value if its name is free. It deletes a stray link with that name, which

@@ -2,70 +2,77 @@ package segments
 
 import (
 	"cmp"
-	"net/netip"
+	"errors"
+	"slices"
 
-	"github.com/cnikit/cnikit/internal/codes"
+	"golang.org/x/sys/unix"
+
 	"github.com/cnikit/cnikit/internal/kernel/nl"
 	"github.com/cnikit/cnikit/overlay/internal/hostnet"
 	"github.com/cnikit/cnikit/reconcile"
 )
 
+// isRival reports whether a link of another program has the segments' UDP port, or a name that a segment could need.
+// Any VXLAN device on the port counts, although the kernel would share it, because the rules guard all of it.
+func (k *kernel) isRival(l nl.SwitchLink) bool {
+	inTheWay := l.Port == k.set.port || k.names.BridgeFor(l.Name) != ""
+	return inTheWay && k.keyOf(l) == ""
+}
+
 // obstacles returns what other programs have taken from the segments: the UDP port, a VNI or the name of a link.
-//
-// Any other VXLAN device on the port counts, although the kernel would share it, because the rules guard all of it.
-func (k *kernel) obstacles(conn *hostnet.Conn, links []nl.SwitchLink) (found reconcile.Findings) {
+func (k *kernel) obstacles(conn *hostnet.Conn, segments []present, u underlay) (found reconcile.Findings) {
 	s := k.set
-	bound := false // A VXLAN device listens on the port.
-	var local netip.Addr
 	s.locked(func() {
-		local = s.nodes.self
-		for _, l := range links {
-			onPort := l.Port == s.port
-			listens := onPort && l.Up
-			bound = bound || listens
+		for _, l := range k.rivals {
+			named := s.claims.byBridge[k.names.BridgeFor(l.Name)].holder()
 			switch {
-			case k.keyOf(l) != "":
-			case s.wantsName(l.Name):
+			case named != nil && s.wanted[named.id] != nil:
 				found = append(found, nameTaken(l.Name, l))
-			case onPort && s.claims.byVNI[l.VNI] != nil:
+			case l.Port != s.port:
+			case s.claims.byVNI[l.VNI] != nil:
 				found = append(found, k.vniTaken(l))
-			case onPort:
+			default:
 				found = append(found, k.portTaken("the device "+l.Name))
 			}
 		}
 	})
 
 	network := "udp4"
-	if local.Is6() {
+	if u.local.Is6() {
 		network = "udp6"
 	}
-	if !bound && conn.PortInUse(network, s.port) {
+	if !k.deviceListens(conn, segments) && conn.PortInUse(network, s.port) {
 		found = append(found, k.portTaken("a program on this node"))
 	}
 	return found
 }
 
-// wantsName reports whether a segment of this node needs a link name. It is called with s.mu held.
-func (s *Set) wantsName(link string) bool {
-	c := s.claims.byBridge[s.claims.links.BridgeFor(link)].holder()
-	return c != nil && s.wanted[c.id] != nil
+// deviceListens reports whether a VXLAN device, ours or not, has bound the port.
+func (k *kernel) deviceListens(conn *hostnet.Conn, segments []present) bool {
+	listens := func(l nl.SwitchLink) bool { return l.Up && l.Port == k.set.port }
+	return slices.ContainsFunc(k.rivals, listens) || slices.ContainsFunc(segments, func(have present) bool {
+		l, err := conn.SwitchLink(have.device, "")
+		return err == nil && listens(l)
+	})
 }
 
-// explain names the user of a VNI or of the port, after the kernel has refused a device. Without one, it returns cause.
-func (k *kernel) explain(conn *hostnet.Conn, vni int, cause error) error {
-	links, _ := conn.SwitchLinks() // The cause says more than this error.
-	for _, l := range links {
-		if k.keyOf(l) == "" && l.Port == k.set.port && l.VNI == vni {
+// explain returns a finding if the kernel has refused a device because its VNI or the port is taken, and otherwise err.
+func (k *kernel) explain(err error, vni int) error {
+	portInUse := errors.Is(err, unix.EADDRINUSE)
+	for _, l := range k.rivals {
+		switch {
+		case l.Port != k.set.port:
+		case l.VNI == vni && errors.Is(err, nl.ErrExists):
 			return k.vniTaken(l)
+		case l.Up && portInUse:
+			return k.portTaken("the device " + l.Name)
 		}
 	}
 
-	for _, f := range k.obstacles(conn, links) {
-		if f.Code == codes.PortTaken {
-			return f
-		}
+	if portInUse {
+		return k.portTaken("a program on this node")
 	}
-	return cause
+	return err
 }
 
 func nameTaken(name string, l nl.SwitchLink) reconcile.Finding {

@@ -2,6 +2,8 @@ package segments
 
 import (
 	"fmt"
+	"net/netip"
+	"slices"
 	"strings"
 	"testing"
 
@@ -146,6 +148,18 @@ func TestSegmentsAreRepairedButNotDeletedBeforeTheFirstReplace(t *testing.T) {
 	assert.Zero(t, a.bridge("blue").Index+a.device("red").Index)
 }
 
+func TestAnAdoptedSegmentFollowsTheAddressesOfItsNodes(t *testing.T) {
+	t.Parallel()
+	a := startSite(t, 2, blueAndRed)[0]
+	a.stop()
+	a.start()
+	a.await("the segments are adopted", func() bool { return a.target("segments").Desired == 2 })
+
+	moved := overlay.Peer{Name: "b", Underlay: netip.MustParseAddr("192.0.2.9")}
+	a.change(overlay.Change{Removed: a.peers, Added: []overlay.Peer{moved}})
+	a.await("the node has its new address", func() bool { return slices.Contains(a.floods("blue"), "192.0.2.9") })
+}
+
 func TestNodesStayWhileDeletesAreHeld(t *testing.T) {
 	t.Parallel()
 	a := startSite(t, 4, blueAndRed)[0]
@@ -272,6 +286,53 @@ func TestAChangeCostsTheSameBesideMoreSegments(t *testing.T) {
 	few := cost(2)
 	assert.Zero(t, few[1], "an equal declaration costs nothing")
 	assert.Equal(t, few, cost(30))
+}
+
+// The test compares nodes with 2 and 40 segments. A dump of their flood lists would cost a request for each.
+func TestAHandoverAndARetryReadNoOtherSegment(t *testing.T) {
+	t.Parallel()
+	cost := func(beside int) (handover, retry float64) {
+		a := startSite(t, 1, many(beside))[0]
+		a.IP(fmt.Sprint("link add theirs type vxlan id 5 dstport ", defaultPort))
+		a.idle()
+
+		before := a.requests()
+		a.set.Amend(declared{"next": {VNI: 1000}}, []string{"s0"})
+		a.idle()
+		require.Equal(t, 1000, a.device("next").VNI)
+		handover = float64(a.requests() - before)
+
+		tries := func(least int) {
+			a.await("the segment fails", func() bool {
+				failing := a.target("segments").Failing
+				return len(failing) == 1 && failing[0].Tries >= least
+			})
+		}
+		a.set.Amend(declared{"taken": {VNI: 5}}, nil)
+		tries(6)
+		before = a.requests()
+		tries(7)
+		return handover, float64(a.requests() - before)
+	}
+
+	fewHandover, fewRetry := cost(2)
+	manyHandover, manyRetry := cost(40)
+	assert.InDelta(t, fewHandover, manyHandover, 19)
+	assert.InDelta(t, fewRetry, manyRetry, 19)
+}
+
+func TestDriftIsRepairedBesideASegmentThatKeepsFailing(t *testing.T) {
+	t.Parallel()
+	a := startSite(t, 2, blueAndRed)[0]
+	a.IP(fmt.Sprint("link add theirs type vxlan id 5 dstport ", defaultPort))
+	a.set.Amend(declared{"taken": {VNI: 5}}, nil)
+	a.await("the segment fails", func() bool { return len(a.target("segments").Failing) == 1 })
+
+	a.Run("bridge fdb del 00:00:00:00:00:00 dev " + deviceOf("blue") + " dst 192.0.2.2")
+	a.await("the flood list is repaired", func() bool { return len(a.floods("blue")) == 1 })
+
+	a.IP("link del theirs")
+	a.await("the obstacle is gone", func() bool { return a.device("taken").Up && len(a.set.findings()) == 0 })
 }
 
 func TestManySegmentsGoAsAGroupAfterTheBrake(t *testing.T) {
