@@ -21,7 +21,7 @@ type Op string
 const (
 	Add    Op = "add"    // fails with [ErrExists] if the key exists
 	Set    Op = "set"    // adds or replaces
-	Append Op = "append" // adds a destination to a forwarding entry that can have several
+	Append Op = "append" // It adds a permanent destination to a flood list. A [View] gets no event of that.
 	Delete Op = "delete" // an absent object is not an error
 )
 

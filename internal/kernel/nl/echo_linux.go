@@ -33,14 +33,30 @@ func (b *Bulk) Subscribe(ns *netns.NS, kinds ...EventKind) (*Subscription, error
 // caused reports whether an event is an echo: the kernel's notification of one of b's own writes.
 func (b *Bulk) caused(m nlmsg.Message) bool { return m.Port == b.port || b.echoes.isEcho(m) }
 
-// ignore makes the kernel drop the events that it attributes to the netlink socket with this port.
+// ownFloodState is the state with which we append to a flood list. The event of a forwarding entry does not name the
+// socket that has caused it, but has the writer's state. NUD_PROBE means nothing there, so no other program sets it.
+const ownFloodState = unix.NUD_PERMANENT | unix.NUD_PROBE
+
+// noPort is a netlink port that the kernel assigns to no socket.
+const noPort = 1<<32 - 1
+
+// ignore makes the kernel drop the events that it attributes to the netlink socket with this port, and those of the
+// entries that a [Bulk] appends to a flood list. A node may write 50,000 of them at once.
 func (s *eventSocket) ignore(port uint32) error {
+	// The filter loads numbers in network byte order.
+	word := func(n uint32) uint32 { return binary.BigEndian.Uint32(binary.NativeEndian.AppendUint32(nil, n)) }
+	half := func(n uint16) uint32 {
+		return uint32(binary.BigEndian.Uint16(binary.NativeEndian.AppendUint16(nil, n)))
+	}
+	const load, equals = unix.BPF_LD | unix.BPF_ABS, unix.BPF_JMP | unix.BPF_JEQ | unix.BPF_K
+
 	filter := []unix.SockFilter{
-		{Code: unix.BPF_LD | unix.BPF_W | unix.BPF_ABS, K: 12}, // nlmsg_pid, loaded in network byte order
-		{
-			Code: unix.BPF_JMP | unix.BPF_JEQ | unix.BPF_K,
-			K:    binary.BigEndian.Uint32(binary.NativeEndian.AppendUint32(nil, port)), Jf: 1,
-		},
+		{Code: load | unix.BPF_W, K: 12}, // nlmsg_pid
+		{Code: equals, K: word(port), Jt: 4},
+		{Code: load | unix.BPF_H, K: 4}, // nlmsg_type
+		{Code: equals, K: half(unix.RTM_NEWNEIGH), Jf: 3},
+		{Code: load | unix.BPF_H, K: unix.SizeofNlMsghdr + 8}, // ndm_state
+		{Code: equals, K: half(ownFloodState), Jf: 1},
 		{Code: unix.BPF_RET | unix.BPF_K},               // drop
 		{Code: unix.BPF_RET | unix.BPF_K, K: 1<<32 - 1}, // keep the whole message
 	}
@@ -91,7 +107,7 @@ func (e *echoes) expect(op Op, entries []Neighbor) {
 	e.mu.Lock()
 	defer e.mu.Unlock()
 
-	if e.subscriptions == 0 {
+	if e.subscriptions == 0 || op == Append {
 		return
 	}
 	for _, n := range entries {

@@ -274,7 +274,13 @@ func (b *Bulk) EachNeighbor(family, link int, take func(*Neighbor)) error {
 // WriteNeighbors returns one result for each entry. A refused entry does not affect the other writes.
 func (b *Bulk) WriteNeighbors(op Op, entries []Neighbor) []error {
 	b.echoes.expect(op, entries)
-	errs := b.write(op, unix.RTM_NEWNEIGH, len(entries), func(out []byte, i int) []byte { return entries[i].encode(out) })
+	errs := b.write(op, unix.RTM_NEWNEIGH, len(entries), func(out []byte, i int) []byte {
+		n := entries[i]
+		if op == Append {
+			n.State = ownFloodState
+		}
+		return n.encode(out)
+	})
 
 	// Expect no echo from a write that failed.
 	for i, err := range errs {

@@ -197,9 +197,7 @@ func (c *Conn) SetNoLinkLocal(l netlink.Link) error {
 
 // SetMTU sets the MTU in bytes.
 func (c *Conn) SetMTU(l netlink.Link, mtu int) error {
-	return c.onLink(fmt.Sprintf("set MTU %d on link", mtu), l, func(l netlink.Link) error {
-		return c.plain.LinkSetMTU(l, mtu)
-	})
+	return c.setLink(fmt.Sprintf("set MTU %d on link", mtu), l, intAttr(unix.IFLA_MTU, mtu))
 }
 
 // SetMAC sets the hardware address.

@@ -64,7 +64,13 @@ func OpenView() (*View, error) {
 		_ = ns.Close()
 		return nil, err
 	}
-	return &View{ns: ns, socket: socket, ended: make(chan struct{}), changed: map[int]time.Time{}}, nil
+
+	v := &View{ns: ns, socket: socket, ended: make(chan struct{}), changed: map[int]time.Time{}}
+	if err := socket.ignore(noPort); err != nil {
+		v.Close()
+		return nil, fmt.Errorf("filter network events: %w", err)
+	}
+	return v, nil
 }
 
 // Close releases the view, after Run has returned. Links and Addrs then ask the kernel.

@@ -13,6 +13,7 @@ import (
 	"github.com/stretchr/testify/assert"
 	"github.com/stretchr/testify/require"
 	"github.com/vishvananda/netlink"
+	"golang.org/x/sys/unix"
 
 	"github.com/cnikit/cnikit/internal/kernel/nl"
 )
@@ -131,6 +132,28 @@ func TestSubscriptionsShareAView(t *testing.T) {
 	stop()
 	_, err = writer.Receive(t.Context())
 	require.ErrorIs(t, err, os.ErrClosed)
+}
+
+func TestOurOwnFloodEntriesCauseNoEvent(t *testing.T) {
+	c, b, link := bulk(t)
+	v, _ := view(t, c)
+	s, err := v.Subscribe(c.NS(), nl.NeighEvent)
+	require.NoError(t, err)
+
+	ours := nl.Neighbor{Link: link, IP: netip.MustParseAddr("10.0.0.1"), Forwarding: true}
+	require.NoError(t, b.WriteNeighbors(nl.Append, []nl.Neighbor{ours})[0])
+	require.NoError(t, b.WriteNeighbors(nl.Delete, []nl.Neighbor{ours})[0])
+	deleted := nl.Event{Kind: nl.NeighEvent, Link: link, Floods: true, Gone: true}
+	assert.Empty(t, await(t, s, deleted))
+
+	// Another program appends to our list with the usual state.
+	require.NoError(t, b.WriteNeighbors(nl.Append, []nl.Neighbor{ours})[0])
+	theirs := &netlink.Neigh{
+		LinkIndex: link, Family: unix.AF_BRIDGE, Flags: unix.NTF_SELF, State: unix.NUD_PERMANENT,
+		IP: []byte{10, 0, 0, 2}, HardwareAddr: make([]byte, 6),
+	}
+	require.NoError(t, c.NS().Do(func() error { return netlink.NeighAppend(theirs) }))
+	await(t, s, nl.Event{Kind: nl.NeighEvent, Link: link, Floods: true})
 }
 
 func TestEventsOfANewLinkArriveWithoutAFurtherEvent(t *testing.T) {

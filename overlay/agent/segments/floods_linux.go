@@ -49,7 +49,7 @@ func (k *kernel) writeFloodList(conn *hostnet.Conn, have *present, want []netip.
 	missing := without(want, have.floods)
 	entries := make([]nl.Neighbor, len(missing))
 	for i, address := range missing {
-		entries[i] = nl.Neighbor{Link: have.device, IP: address, Forwarding: true, State: unix.NUD_PERMANENT}
+		entries[i] = nl.Neighbor{Link: have.device, IP: address, Forwarding: true}
 	}
 	errs := conn.WriteNeighbors(nl.Append, entries)
 	if i := slices.IndexFunc(errs, func(err error) bool { return err != nil }); i >= 0 {
