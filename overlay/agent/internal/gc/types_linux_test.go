@@ -39,5 +39,5 @@ func TestOurIPAMUnderAnotherType(t *testing.T) {
 	require.NoError(t, err)
 	assert.Contains(t, Leases(t.Context(), list), cni.Attachment{ContainerID: "web", IfName: "eth0"})
 	assert.True(t, reclaimer.Needed(t.Context()))
-	assert.Empty(t, unreadIPAM(list))
+	assert.Empty(t, Settings{}.unreadIPAM(list))
 }
