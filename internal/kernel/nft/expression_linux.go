@@ -277,6 +277,7 @@ func (f Field) origin() origin {
 		Dest6:           {"payload", network, 24, 16},
 		HopLimit:        {"payload", network, 7, 1},
 		Fragment4:       {"payload", network, 6, 2},
+		Protocol4:       {"payload", network, 9, 1},
 		NextHeader:      {"payload", network, 6, 1},
 		SourcePort:      {"payload", transport, 0, 2},
 		Port:            {"payload", transport, 2, 2},

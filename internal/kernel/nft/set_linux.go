@@ -189,6 +189,8 @@ func (t SetType) encode() []byte {
 		flags |= unix.NFT_SET_TIMEOUT | unix.NFT_SET_EVAL
 		timeout := binary.BigEndian.AppendUint64(nil, uint64(t.Timeout.Milliseconds()))
 		more = nlmsg.Put(more, unix.NFTA_SET_TIMEOUT, timeout)
+	}
+	if t.Size != 0 {
 		description = append(description, nlmsg.Number(unix.NFTA_SET_DESC_SIZE, t.Size)...)
 	}
 

@@ -39,6 +39,14 @@ func TestADeclarationIsReadAsItWasWritten(t *testing.T) {
 	}
 }
 
+func TestASetWithoutATimeoutHasItsSize(t *testing.T) {
+	size := func(of SetType) nlmsg.Attrs {
+		return nlmsg.Attrs(of.Of(Source4).encode()).Get(unix.NFTA_SET_DESC, unix.NFTA_SET_DESC_SIZE)
+	}
+	require.EqualValues(t, 7, size(SetType{Size: 7}).Number())
+	require.Nil(t, size(SetType{}))
+}
+
 // integerKey is the type that nft(8) gives the fields InLink and Target6.
 func integerKey() SetType { return SetType{key: datatype{typeLink<<typeBits | typeInteger, 32}} }
 

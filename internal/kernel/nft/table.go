@@ -119,6 +119,7 @@ const (
 	Dest6
 	HopLimit
 	Fragment4  // the flags and the offset, two bytes
+	Protocol4  // The kernel reads this byte of the IPv4 header faster than Protocol.
 	NextHeader // of IPv6; unlike Protocol, it does not skip extension headers
 
 	SourcePort
@@ -180,7 +181,10 @@ type SetType struct {
 
 	// With a Timeout, packets add up to Size elements. [Conn.Read] does not return these elements.
 	Timeout time.Duration
-	Size    uint32
+
+	// Without a Timeout, a Size gives the set a hash table that never grows, and in which a lookup is faster.
+	// [Conn.Read] does not return it then.
+	Size uint32
 
 	key, data datatype
 	target    bool // the key has [Target6], for which nft(8) needs user data
