@@ -61,7 +61,7 @@ func (c *cluster) withSegmentsAgent() {
 			return statusIn(dir).Ready && strings.Contains(n.feed(nil, "ip", "link"), "master "+links.Bridge("blue"))
 		})
 
-		require.Contains(c.t, n.feed(nil, "nft", "list tables"), "inet cnikit_segments_tenants")
+		require.Contains(c.t, n.feed(nil, "nft", "list tables"), "ip cnikit_segments_tenants")
 		n.addTenants(links.Bridge("blue"), links.Group())
 	}
 }

@@ -138,6 +138,20 @@ func TestAPortWithoutABridgeLeadsNowhere(t *testing.T) {
 	s.closes(probes)
 }
 
+// A DHCP client of the host that takes a tenant's offer would add such routes. They bypass the bridge and its hooks.
+func TestARouteThroughAPortLeadsNowhere(t *testing.T) {
+	s := newSite(t, ipv4)
+	pod, addr := s.a.pods[blue], tenantIP(ipv4, 1)
+	s.a.IP("route add "+addr+" dev veth100", fmt.Sprintf("neighbor add %s lladdr %s dev veth100", addr, podMAC(1)))
+	s.outside.IP(fmt.Sprintf("route add %s via %s", addr, underlayIP(ipv4, 1)))
+	pod.IP("route add default dev eth0")
+
+	s.closes(map[string]probe{
+		"from the node":     reaches(s.a.Host, pod, addr, 9000, 1),
+		"from the underlay": reaches(s.outside, pod, addr, 9000, 1),
+	})
+}
+
 func TestNeitherConntrackNorServicesSeeASegment(t *testing.T) {
 	s := newSite(t, ipv4)
 	s.filterBridges(true)

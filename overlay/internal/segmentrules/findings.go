@@ -34,7 +34,8 @@ func (r *Rules) try(f family) error {
 		Message: "no segment is created on this node, because the kernel refuses the nftables table " + r.tableName(f) +
 			" that closes them",
 		Fix: "use a kernel with " + map[family]string{
-			inet:   "CONFIG_NF_TABLES_INET, CONFIG_NFT_CT and CONFIG_NFT_FIB_INET",
+			ip:     "CONFIG_NF_TABLES_IPV4, CONFIG_NFT_CT and CONFIG_NFT_FIB_IPV4",
+			ip6:    "CONFIG_NF_TABLES_IPV6, CONFIG_NFT_CT and CONFIG_NFT_FIB_IPV6",
 			bridge: "CONFIG_NF_TABLES_BRIDGE",
 			arp:    "CONFIG_NF_TABLES_ARP",
 		}[f] + ", and allow it to load these modules",

@@ -123,8 +123,8 @@ func TestDriftIsRepairedAndARestartWritesNothing(t *testing.T) {
 	want := s.a.ruleset()
 
 	for _, damage := range []string{
-		"flush ruleset", "flush set inet T peers4", "flush chain inet T forward", "delete table arp T",
-		"add table bridge T { flags dormant; }", "insert rule inet T input accept",
+		"flush ruleset", "flush set ip T peers", "flush chain ip6 T forward", "delete table arp T",
+		"add table bridge T { flags dormant; }", "insert rule ip T input accept",
 	} {
 		s.a.nft(strings.ReplaceAll(damage, " T", " cnikit_segments_"+network))
 		rig.Await(t, "the repair of "+damage, func() bool {

@@ -3,8 +3,10 @@ package segmentrules_test
 import (
 	"encoding/binary"
 	"fmt"
+	"net"
 	"net/netip"
 	"slices"
+	"strings"
 	"testing"
 
 	"github.com/stretchr/testify/require"
@@ -194,6 +196,76 @@ func TestThePrimaryNetworkKeepsThePortNumber(t *testing.T) {
 	rig.Await(t, "the host port", reaches(s.outside, pods[1], underlayIP(ipv4, 2), port, 1))
 	s.works()
 	require.False(t, receives(pods[1], port, s.works)())
+}
+
+func TestTCPKeepsThePortNumber(t *testing.T) {
+	for family := range 2 {
+		s := newSite(t, family)
+		pod := s.addPrimary("")[0]
+		s.start()
+
+		var server net.Listener
+		s.b.In(func() (err error) {
+			server, err = net.Listen("tcp", fmt.Sprint(":", port))
+			return err
+		})
+		defer server.Close()
+
+		for _, client := range []*rig.Host{s.a.Host, pod, s.outside} {
+			client.In(func() error {
+				conn, err := net.DialTimeout("tcp", netip.AddrPortFrom(s.b.peer.Underlay, port).String(), rig.Patience)
+				if err != nil {
+					return err
+				}
+				return conn.Close()
+			})
+		}
+
+		for n, want := range map[*node]int{s.a: 2, s.b: 3} {
+			flows := n.Run("conntrack -L -p tcp -f " + []string{"ipv4", "ipv6"}[family])
+			require.Equal(t, want, strings.Count(flows, fmt.Sprintf("dport=%d ", port)), flows)
+		}
+	}
+}
+
+func TestANodeUsesOnlyItsKnownAddresses(t *testing.T) {
+	for family, bits := range []string{"/32", "/128"} {
+		s := newSite(t, family)
+		a, b := s.a, s.b
+		public, unknown := underlayIP(family, 11), underlayIP(family, 21)
+		a.Up("eth0", public+bits, unknown+bits)
+		a.peer.Public = netip.MustParseAddr(public)
+		sendsFrom := func(source string) probe {
+			a.IP(fmt.Sprintf("route replace %v dev eth0 src %s", b.peer.Underlay, source))
+			return injects(a.Host, b, b.peer.Underlay.String(), port)
+		}
+
+		s.closes(map[string]probe{"to the unknown address": injects(b.Host, a, unknown, port)})
+		rig.Await(t, "to the public address", injects(b.Host, a, public, port))
+		rig.Await(t, "from the public address", sendsFrom(public))
+
+		// The receiver takes the unknown address for a node, so only the sender can drop its datagrams.
+		asNode := overlay.Peer{Name: "unknown", Underlay: netip.MustParseAddr(unknown)}
+		require.NoError(t, b.rules.ChangePeers(overlay.Change{Added: []overlay.Peer{asNode}}))
+		b.settle()
+		require.False(t, sendsFrom(unknown)())
+	}
+}
+
+// The sets have a fixed size, and a node can have two addresses.
+func TestTheGuardHoldsTheNodesOfTheLargestCluster(t *testing.T) {
+	s := newSite(t, ipv4)
+	s.start()
+
+	var peers []overlay.Peer
+	for addr := netip.MustParseAddr("172.16.0.1"); len(peers) < 2*5000; addr = addr.Next() {
+		peers = append(peers, overlay.Peer{Name: addr.String(), Underlay: addr})
+	}
+	require.NoError(t, s.a.rules.ChangePeers(overlay.Change{Added: peers}))
+	s.a.settle()
+
+	require.Equal(t, len(peers), strings.Count(s.a.Run("nft list set ip cnikit_segments_"+network+" peers"), "172.16."))
+	s.works()
 }
 
 func TestTheGuardFollowsTheNodes(t *testing.T) {

@@ -9,53 +9,53 @@ import (
 	"github.com/cnikit/cnikit/internal/kernel/ruleset"
 )
 
-// The inet table has these sets for each IP family, whose number ends the name.
+// The ip and ip6 tables have these sets.
 const (
 	nodesSet   = "peers"
 	refusedSet = "refused" // The kernel adds the sources of the datagrams that this node drops at its port.
 )
 
-func sets() map[string]nft.Set {
-	all := map[string]nft.Set{}
-	for _, f := range ruleset.Families() {
-		all[nodesSet+f.Name] = nft.Set{Type: nft.SetType{}.Of(f.Source)}
-		all[refusedSet+f.Name] = nft.Set{Type: nft.SetType{Timeout: time.Minute, Size: 64}.Of(f.Source)}
+// maxNodes limits the addresses of nodes in a family, because a set with a size saves each lookup 100 instructions.
+const maxNodes = 1<<16 - 1
+
+func sets(f family) map[string]nft.Set {
+	return map[string]nft.Set{
+		nodesSet:   {Type: nft.SetType{Size: maxNodes}.Of(f.header().Source)},
+		refusedSet: {Type: nft.SetType{Timeout: time.Minute, Size: 64}.Of(f.header().Source)},
 	}
-	return all
 }
 
-// readAddresses returns the elements of the IPv4 and the IPv6 set with a name prefix, sorted.
-func readAddresses(conn *nft.Conn, sets string) (all []netip.Addr, _ error) {
-	for _, f := range ruleset.Families() {
-		keys, err := conn.Keys(sets + f.Name)
-		if err != nil {
-			return nil, err
-		}
-		for key := range keys {
-			addr, _ := netip.AddrFromSlice(key)
-			all = append(all, addr)
-		}
+// header returns the fields of the ip or ip6 family.
+func (f family) header() ruleset.Family { return ruleset.Families()[slices.Index(ipFamilies(), f)] }
+
+// readAddresses returns the elements of a set.
+func readAddresses(conn *nft.Conn, set string) (all []netip.Addr, _ error) {
+	keys, err := conn.Keys(set)
+	if err != nil {
+		return nil, err
 	}
 
-	slices.SortFunc(all, netip.Addr.Compare)
+	for key := range keys {
+		addr, _ := netip.AddrFromSlice(key)
+		all = append(all, addr)
+	}
 	return all, nil
 }
 
-// changeNodes adds or removes the addresses of nodes. Existing and missing ones are not an error.
+// changeNodes adds or removes addresses of the table's family. Existing and missing ones are not an error.
 func changeNodes(conn *nft.Conn, addresses []netip.Addr, remove bool) error {
 	for part := range slices.Chunk(addresses, ruleset.MaxElements) {
-		var elements []ruleset.Element
+		var elements []nft.Element
 		for _, a := range part {
-			set := nodesSet + ruleset.Families()[ruleset.FamilyOf(a)].Name
-			elements = append(elements, ruleset.Element{Set: set, Element: nft.Element{Key: a.AsSlice()}})
+			elements = append(elements, nft.Element{Key: a.AsSlice()})
 		}
 
 		// A removal adds the elements first, because the kernel refuses to delete a missing one.
 		b := conn.Batch()
-		b.Declare(nft.Table{Sets: sets()})
-		ruleset.Queue(elements, b.AddElements)
+		b.Declare(nft.Table{Sets: sets(family(conn.Family))})
+		b.AddElements(nodesSet, elements...)
 		if remove {
-			ruleset.Queue(elements, b.DeleteElements)
+			b.DeleteElements(nodesSet, elements...)
 		}
 		if err := b.Commit(); err != nil {
 			return err

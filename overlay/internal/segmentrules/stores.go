@@ -2,8 +2,10 @@ package segmentrules
 
 import (
 	"context"
+	"errors"
 	"fmt"
 	"net/netip"
+	"slices"
 
 	"github.com/cnikit/cnikit/internal/kernel/nft"
 	"github.com/cnikit/cnikit/reconcile"
@@ -14,16 +16,25 @@ type family byte
 
 // These are the constants of Linux, which x/sys lacks on other platforms.
 const (
-	inet   family = 1
+	ip     family = 2
 	arp    family = 3
 	bridge family = 7
+	ip6    family = 10
 )
 
-func families() []family { return []family{inet, bridge, arp} }
+func families() []family { return []family{ip, ip6, bridge, arp} }
+
+// ipFamilies returns the families that guard the port. In one inet table, each rule would have to test the IP version.
+func ipFamilies() []family { return []family{ip, ip6} }
+
+// only returns the addresses of the ip or ip6 family.
+func (f family) only(all []netip.Addr) []netip.Addr {
+	return slices.DeleteFunc(slices.Clone(all), func(a netip.Addr) bool { return a.Is4() != (f == ip) })
+}
 
 // tableName returns the name of a table as in a command of nft(8).
 func (r *Rules) tableName(f family) string {
-	name := map[family]string{inet: "inet", arp: "arp", bridge: "bridge"}[f]
+	name := map[family]string{ip: "ip", ip6: "ip6", arp: "arp", bridge: "bridge"}[f]
 	return name + " " + tablePrefix + r.config.Network
 }
 
@@ -84,7 +95,7 @@ func (s tableStore) Delete(_ context.Context, f family, _ tableState) error {
 	return s.keepers[f].Do((*nft.Conn).Remove)
 }
 
-// nodeStore is the store of the other nodes' addresses in the sets of the inet table.
+// nodeStore is the store of the other nodes' addresses in the sets of the ip and ip6 tables.
 type nodeStore struct{ *Rules }
 
 // Observe implements [reconcile.Store].
@@ -97,13 +108,21 @@ func (s nodeStore) Observe(context.Context) (map[netip.Addr]struct{}, error) {
 	return seen, err
 }
 
-// addressesIn returns the elements of the IPv4 and the IPv6 set with a name prefix.
-func (r *Rules) addressesIn(sets string) (all []netip.Addr, _ error) {
-	err := r.keepers[inet].Do(func(conn *nft.Conn) (err error) {
-		all, err = readAddresses(conn, sets)
-		return err
-	})
-	return all, err
+// addressesIn returns the elements of the IPv4 and the IPv6 set with a name, sorted.
+func (r *Rules) addressesIn(set string) (all []netip.Addr, _ error) {
+	for _, f := range ipFamilies() {
+		err := r.keepers[f].Do(func(conn *nft.Conn) error {
+			found, err := readAddresses(conn, set)
+			all = append(all, found...)
+			return err
+		})
+		if err != nil {
+			return nil, err
+		}
+	}
+
+	slices.SortFunc(all, netip.Addr.Compare)
+	return all, nil
 }
 
 func (s nodeStore) write(_ context.Context, writes []reconcile.Write[netip.Addr, struct{}]) error {
@@ -115,7 +134,11 @@ func (s nodeStore) write(_ context.Context, writes []reconcile.Write[netip.Addr,
 }
 
 func (s nodeStore) change(all []netip.Addr, remove bool) error {
-	return s.keepers[inet].Do(func(conn *nft.Conn) error { return changeNodes(conn, all, remove) })
+	var errs []error
+	for _, f := range ipFamilies() {
+		errs = append(errs, s.keepers[f].Do(func(conn *nft.Conn) error { return changeNodes(conn, f.only(all), remove) }))
+	}
+	return errors.Join(errs...)
 }
 
 // Apply implements [reconcile.Store].

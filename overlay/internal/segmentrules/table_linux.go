@@ -30,33 +30,40 @@ const (
 // The arp family numbers its hooks in its own way.
 const arpInput, arpOutput = 0, 1
 
-// approved is the priority that prerouting gives to the datagrams of nodes, so that input can tell them from those that
-// NAT has led to the port. Unlike the mark, no other program uses that field of an arriving packet, and a pod's link
-// clears it. All networks use this value, because they can share a port.
-const approved = 0x5e605e60
+// approval returns the priority that prerouting gives to the datagrams of nodes, so that input can tell them from those
+// that NAT has led to the port. Unlike the mark, no other program uses that field of an arriving packet, and a pod's
+// link clears it. All networks use this value, because they can share a port.
+func approval() []byte { return binary.NativeEndian.AppendUint32(nil, 0x5e605e60) }
 
 // A table is the layout of one of the tables.
 type table struct {
 	*ruleset.Table
 	group, port []byte
-	own         []netip.Addr
+
+	// Only the ip and ip6 tables have these fields.
+	ip         ruleset.Family
+	own        []netip.Addr
+	udp, whole nft.Expr // They match UDP, and a datagram that is no fragment.
 }
 
 // newTable describes the table of the connection's family. It does not create it.
 func newTable(conn *nft.Conn, c Config, own []netip.Addr) *table {
 	t := &table{
-		Table: ruleset.New(conn), own: own,
+		Table: ruleset.New(conn),
 		group: binary.NativeEndian.AppendUint32(nil, segment.Of(c.Network).Group()),
 		port:  binary.BigEndian.AppendUint16(nil, uint16(c.Port)),
 	}
 
 	switch family(conn.Family) {
-	case inet:
-		t.Sets = sets()
-		t.prerouting()
-		t.input()
-		t.forward()
-		t.output()
+	case ip:
+		t.udp = nft.Is(nft.Protocol4, unix.IPPROTO_UDP)
+		t.whole = nft.BitsAre(nft.Fragment4, []byte{0x3f, 0xff}, []byte{0, 0})
+		t.addIPChains(own)
+
+	case ip6:
+		t.udp = nft.Is(nft.Protocol, unix.IPPROTO_UDP)
+		t.whole = nft.Is(nft.NextHeader, unix.IPPROTO_UDP)
+		t.addIPChains(own)
 
 	case bridge:
 		// This hook sees all that a bridge passes up, but knows only the port. A foreign port gets its group a moment
@@ -64,8 +71,8 @@ func newTable(conn *nft.Conn, c Config, own []netip.Addr) *table {
 		input := t.Chain("input", nft.Filter(nft.Input, beforeDefragmentation))
 		input.Rule(dropFromSegments, t.fromSegment(), nft.Drop())
 
-		// If a rule of the host rejected a bridged frame, the ICMP error would carry it through the node's routes. The inet
-		// table comes too late to prevent that, because br_netfilter restores the type of an ordinary frame.
+		// If a rule of the host rejected a bridged frame, the ICMP error would carry it through the node's routes. The IP
+		// hooks come too late to prevent that, because br_netfilter restores the type of an ordinary frame.
 		prerouting := t.Chain("prerouting", nft.Filter(nft.Prerouting, beforeDefragmentation))
 		prerouting.Rule("do not answer segments", t.fromSegment(), unanswerable())
 
@@ -76,36 +83,39 @@ func newTable(conn *nft.Conn, c Config, own []netip.Addr) *table {
 	return t
 }
 
+// addIPChains adds the sets and chains of the ip or ip6 table.
+func (t *table) addIPChains(own []netip.Addr) {
+	f := family(t.Conn.Family)
+	t.ip, t.own = f.header(), f.only(own)
+	t.Sets = sets(f)
+
+	t.prerouting()
+	t.input()
+	t.forward()
+	t.output()
+}
+
 // prerouting keeps conntrack and NAT from the segments' frames, which br_netfilter shows to the IP hooks, and from the
 // datagrams of nodes.
 func (t *table) prerouting() {
 	c := t.Chain("prerouting", nft.Filter(nft.Prerouting, beforeDefragmentation))
 	c.Rule("do not track or route segments", t.fromSegment(), nft.NoTrack(), unanswerable(), nft.Accept())
 
-	c = t.forPort(c)
-	checkLink, approve := t.Chain("check_link", nft.Hook{}), t.Chain("approve", nft.Hook{})
-	for _, own := range t.own {
-		f := ruleset.Families()[ruleset.FamilyOf(own)]
-		c.Rule("check datagrams of nodes", f.Only(), isUDP(), nft.Is(f.Dest, own.AsSlice()...),
-			nft.In(nodesSet+f.Name, f.Source), nft.Goto(checkLink.Name))
-	}
-
 	// A pod can forge a node's address, but not the link. Routing between nodes may be asymmetric, so the links that
 	// never lead to pods pass too. Hardware has no kind, and so matches no condition on it.
-	checkLink.Rule("the route to the node", nft.IsNot(nft.ReverseLink, 0, 0, 0, 0), nft.Goto(approve.Name))
-	var virtual nft.Expr
+	wrongLink := nft.Is(nft.ReverseLink, 0, 0, 0, 0)
 	for _, kind := range []string{"bond", "team", "vlan"} {
-		virtual = append(virtual, nft.IsNot(nft.InLinkKind, nft.LinkName(kind)...)...)
+		wrongLink = append(wrongLink, nft.IsNot(nft.InLinkKind, nft.LinkName(kind)...)...)
 	}
-	checkLink.Rule("leave links that may lead to pods unapproved", virtual, nft.Accept())
-	checkLink.Rule("other uplinks", nft.Goto(approve.Name))
+
+	c = t.forPort(c, nil)
+	c.Rule("skip other destinations", t.notOwn(t.ip.Dest), nft.Accept())
+	c.Rule("skip other senders", nft.NotIn(nodesSet, t.ip.Source), nft.Accept())
+	c.Rule("skip links that may lead to pods", wrongLink, nft.Accept())
+	c.Rule("approve datagrams of nodes", nft.Assign(nft.Priority, approval()...))
 
 	// Only a first fragment has the port. If it were untracked, it would miss the others in conntrack's reassembly.
-	ipv4, ipv6 := ruleset.Families()[0].Only(), ruleset.Families()[1].Only()
-	approve.Rule("approve", nft.Assign(nft.Priority, binary.NativeEndian.AppendUint32(nil, approved)...))
-	approve.Rule("IPv4 fragments", ipv4, nft.BitsAreNot(nft.Fragment4, []byte{0x3f, 0xff}, []byte{0, 0}), nft.Accept())
-	approve.Rule("IPv6 fragments", ipv6, nft.IsNot(nft.NextHeader, unix.IPPROTO_UDP), nft.Accept())
-	approve.Rule("keep host ports and Services from datagrams of nodes", nft.NoTrack())
+	c.Rule("keep host ports and Services from them", t.whole, nft.NoTrack())
 }
 
 // input drops what comes from a segment, and all datagrams to the port that prerouting has not approved. It comes after
@@ -114,15 +124,10 @@ func (t *table) input() {
 	c := t.Chain("input", nft.Filter(nft.Input, afterIPVS))
 	c.Rule(dropFromSegments, t.fromSegment(), nft.Drop())
 
-	c = t.forPort(c)
-	c.Rule("pass datagrams of nodes",
-		nft.Is(nft.Priority, binary.NativeEndian.AppendUint32(nil, approved)...), nft.Accept())
-
 	// These are separate rules, because the kernel abandons a rule if the set is full.
-	for _, f := range ruleset.Families() {
-		c.Rule("record the sender", f.Only(), isUDP(), nft.Remember(refusedSet+f.Name, f.Source))
-	}
-	c.Rule(dropSenders, isUDP(), nft.Drop())
+	c = t.forPort(c, nft.IsNot(nft.Priority, approval()...))
+	c.Rule("record the sender", nft.Remember(refusedSet, t.ip.Source))
+	c.Rule(dropSenders, nft.Drop())
 }
 
 // forward drops what the node would route into a segment, or to the port of another node. That node could not tell a
@@ -132,11 +137,8 @@ func (t *table) forward() {
 	c.Rule(dropToSegments, t.toSegment(), nft.IsNot(nft.InGroup, t.group...), nft.Drop())
 
 	// The frames within a segment of any network reach no node, whatever their addresses are.
-	c = t.forPort(c)
-	for _, f := range ruleset.Families() {
-		toNode := nft.In(nodesSet+f.Name, f.Dest)
-		c.Rule(dropSenders, f.Only(), isUDP(), toNode, ruleset.OfNoSegment(nft.OutGroup), nft.Drop())
-	}
+	c = t.forPort(c, nil)
+	c.Rule(dropSenders, nft.In(nodesSet, t.ip.Dest), ruleset.OfNoSegment(nft.OutGroup), nft.Drop())
 }
 
 // output drops what the node sends into a segment. It keeps the tenants' flows out of conntrack, where each source port
@@ -145,30 +147,31 @@ func (t *table) output() {
 	c := t.Chain("output", nft.Filter(nft.Output, beforeDefragmentation))
 	c.Rule(dropToSegments, t.toSegment(), nft.Drop())
 
-	c = t.forPort(c)
-	for _, own := range t.own {
-		f := ruleset.Families()[ruleset.FamilyOf(own)]
-		c.Rule("do not track this node's datagrams", f.Only(), isUDP(), nft.Is(f.Source, own.AsSlice()...),
-			nft.In(nodesSet+f.Name, f.Dest), nft.NoTrack(), nft.Accept())
-	}
-	for _, f := range ruleset.Families() {
-		c.Rule(dropSenders, f.Only(), isUDP(), nft.In(nodesSet+f.Name, f.Dest), nft.Drop())
-	}
+	c = t.forPort(c, nft.In(nodesSet, t.ip.Dest))
+	c.Rule(dropSenders, t.notOwn(t.ip.Source), nft.Drop())
+	c.Rule("do not track this node's datagrams", nft.NoTrack())
 }
 
 func (t *table) fromSegment() nft.Expr { return nft.Is(nft.InGroup, t.group...) }
 
 func (t *table) toSegment() nft.Expr { return nft.Is(nft.OutGroup, t.group...) }
 
-// forPort ends a base chain, and returns the chain that gets its packets to the port, of any protocol. The primary
-// network's packets thus fail two short tests and need no verdict. The kernel compares a port without a function call.
-func (t *table) forPort(base ruleset.Chain) ruleset.Chain {
+// forPort ends a base chain, and returns the chain that gets its datagrams to the port, if they also meet a condition.
+// The primary network's packets thus fail two short tests and need no verdict. The port comes first, because the kernel
+// compares it without a function call.
+func (t *table) forPort(base ruleset.Chain, condition nft.Expr) ruleset.Chain {
 	c := t.Chain(base.Name+"_port", nft.Hook{})
-	base.Rule("check packets to the port", nft.Is(nft.Port, t.port...), nft.Goto(c.Name))
+	base.Rule("check datagrams to the port", nft.Is(nft.Port, t.port...), condition, t.udp, nft.Goto(c.Name))
 	return c
 }
 
-func isUDP() nft.Expr { return nft.Is(nft.Protocol, unix.IPPROTO_UDP) }
+// notOwn matches an address that is none of this node's.
+func (t *table) notOwn(address nft.Field) (all nft.Expr) {
+	for _, own := range t.own {
+		all = append(all, nft.IsNot(address, own.AsSlice()...)...)
+	}
+	return all
+}
 
 // unanswerable makes a packet look like a multicast frame, which IP neither routes nor answers with an error. A bridge
 // forwards by the MAC address alone, and the next link resets the type.
