@@ -12,6 +12,7 @@ import (
 
 	"github.com/cnikit/cnikit/cni/cnitest"
 	"github.com/cnikit/cnikit/internal/test/rig"
+	"github.com/cnikit/cnikit/internal/test/testenv"
 	"github.com/cnikit/cnikit/overlay"
 )
 
@@ -46,18 +47,21 @@ func TestTenantsWithEqualAddressesStayApart(t *testing.T) {
 	}
 }
 
-// A DHCP client has no address yet, and sends from 0.0.0.0 to 255.255.255.255.
-func TestAClientWithoutAnAddressReachesItsServer(t *testing.T) {
+func TestADHCPClientGetsALeaseFromAnotherNode(t *testing.T) {
 	t.Parallel()
 	nodes := startSite(t, 2, blueAndRed)
 	client, server := nodes[0].pod("blue", 1), nodes[1].pod("blue", 2)
-	client.IP("addr flush dev eth0", "route add default dev eth0")
-	server.IP("route add default dev eth0")
-	client.Sysctl("net/ipv4/conf/all/rp_filter", "0")
-	client.Sysctl("net/ipv4/conf/eth0/rp_filter", "0")
+	client.IP("addr flush dev eth0")
 
-	client.Broadcast(server, "255.255.255.255")
-	server.Broadcast(client, "255.255.255.255")
+	dnsmasq := server.Command(t.Context(), testenv.Tool(t, "dnsmasq"), "--no-daemon", "--conf-file=/dev/null",
+		"--port=0", "--no-ping", "--leasefile-ro", "--dhcp-range=10.0.0.100,10.0.0.100,1h")
+	dnsmasq.Stderr = t.Output()
+	require.NoError(t, dnsmasq.Start())
+	t.Cleanup(func() { _ = dnsmasq.Wait() })
+
+	// The client asks once a second until the server runs, and fails after a minute.
+	out := client.Run("busybox udhcpc -i eth0 -f -q -n -t 60 -T 1 -s /bin/true")
+	assert.Contains(t, out, "lease of 10.0.0.100 obtained")
 }
 
 func TestAMovedMACIsReachableOnceItAnnouncesItself(t *testing.T) {
