@@ -38,6 +38,6 @@ func Example_ownSource() {
 	})
 	tenants.Amend(map[string]segments.Segment{"backup": {VNI: 300}}, []string{"lab"})
 
-	fmt.Printf("%q %q\n", tenants.NameOf(200), tenants.NameOf(300))
-	// Output: "" "backup"
+	fmt.Println(tenants.NameOf(300))
+	// Output: backup <nil>
 }

@@ -81,7 +81,10 @@ func pluginFeature(tenants *segments.Set) agent.Feature {
 // bridgeFor decides who may join a segment. A pod can name any definition, and a definition any VNI, so only the
 // namespaces count: the pod's, and that of the definition which holds the VNI.
 func bridgeFor(ctx context.Context, tenants *segments.Set, q plugin.Question) (string, error) {
-	segment := tenants.NameOf(q.VNI) // The watch names it "namespace/name".
+	segment, err := tenants.NameOf(q.VNI) // The watch names it "namespace/name".
+	if err != nil {
+		return "", err
+	}
 	if !strings.HasPrefix(segment, q.Namespace+"/") {
 		// The definition may be on its way. The tenant sees this error, so it doesn't say who has the VNI.
 		return "", cni.Errorf(cni.CodeTryAgain, "vni=%d: is not a network of the namespace %q; "+

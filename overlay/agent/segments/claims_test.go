@@ -10,6 +10,12 @@ import (
 	"github.com/stretchr/testify/require"
 )
 
+func nameOf(t *testing.T, s *Set, vni int) string {
+	name, err := s.NameOf(vni)
+	require.NoError(t, err)
+	return name
+}
+
 func TestAgeAndThenTheNameDecide(t *testing.T) {
 	s := New(Options{})
 	s.Replace(map[string]Segment{
@@ -19,10 +25,10 @@ func TestAgeAndThenTheNameDecide(t *testing.T) {
 	})
 
 	for _, want := range []string{"d", "e", "c", "a", "b", ""} {
-		require.Equal(t, want, s.NameOf(1))
+		require.Equal(t, want, nameOf(t, s, 1))
 		s.Amend(nil, []string{want})
 	}
-	assert.Empty(t, s.NameOf(-1))
+	assert.Empty(t, nameOf(t, s, -1))
 }
 
 // An agent that has followed each change must agree with one that has just started.
@@ -39,7 +45,7 @@ func TestTheHoldersDoNotDependOnTheHistory(t *testing.T) {
 		fresh := New(Options{})
 		fresh.Replace(all)
 		for vni := range 4 {
-			require.Equal(t, fresh.NameOf(vni), following.NameOf(vni))
+			require.Equal(t, nameOf(t, fresh, vni), nameOf(t, following, vni))
 		}
 	}
 }

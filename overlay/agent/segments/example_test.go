@@ -31,6 +31,6 @@ func ExampleSet_NameOf() {
 	set.Amend(nil, []string{"shop/blue"})
 	fmt.Println(set.NameOf(100))
 	// Output:
-	// shop/blue
-	// blog/blue
+	// shop/blue <nil>
+	// blog/blue <nil>
 }

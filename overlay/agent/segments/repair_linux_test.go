@@ -141,7 +141,8 @@ func TestSegmentsAreRepairedButNotDeletedBeforeTheFirstReplace(t *testing.T) {
 	// A part of the list cannot show that an older segment has this VNI.
 	a.set.Amend(declared{"green": {VNI: 200}}, nil)
 	assert.Equal(t, cni.CodeTryAgain, a.refusal("green").Code)
-	assert.Empty(t, a.set.NameOf(200))
+	_, err := a.set.NameOf(200)
+	require.ErrorContains(t, err, "has not received the list")
 	assert.NotZero(t, a.device("red").Index)
 
 	a.replace(declared{"green": {VNI: 300}})

@@ -21,6 +21,8 @@ const (
 
 	// patience is how long Bridge waits. A pod may start right after its segment was declared.
 	patience = 3 * time.Second
+
+	noList = "the node's agent has not received the list of segments yet; see its status"
 )
 
 // Options sets the defaults of the feature's flags.
@@ -110,15 +112,19 @@ func (s *Set) declare(changed map[string]Segment, deleted []string) map[*claim]b
 	return affected
 }
 
-// NameOf returns the name of the segment that holds a VNI, or "". That segment need not span this node.
-func (s *Set) NameOf(vni int) string {
+// NameOf returns the name of the segment that holds a VNI, or "". That segment need not span this node. Before the
+// first [Set.Replace], it returns a [*cni.Error] with the code [cni.CodeTryAgain].
+func (s *Set) NameOf(vni int) (string, error) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 
-	if holder := s.claims.byVNI[vni].holder(); holder != nil {
-		return holder.name
+	if !s.complete {
+		return "", cni.Errorf(cni.CodeTryAgain, "VNI %d: %s", vni, noList)
 	}
-	return ""
+	if holder := s.claims.byVNI[vni].holder(); holder != nil {
+		return holder.name, nil
+	}
+	return "", nil
 }
 
 // Bridge returns the name of a segment's bridge, to which pods and VMs can then be attached. It waits up to three
@@ -157,7 +163,7 @@ func (s *Set) usableBridge(name string) (string, error) {
 	case s.keeper == nil:
 		return "", errors.New("the agent has not started its feature segments")
 	case !s.complete:
-		return "", errors.New("the agent has not received the list of segments yet")
+		return "", errors.New(noList)
 	case c == nil:
 		return "", errors.New("is not declared")
 	}
