@@ -192,6 +192,35 @@ func TestPodsSurviveTheAPIServerAndTheAgent(t *testing.T) {
 	client.Reach(join(cluster, two, "blue/lan", 3))
 }
 
+func TestAnAgentThatStartsDuringAnOutageSaysSo(t *testing.T) {
+	cluster, one, two := deploy(t)
+	client, server := join(cluster, one, "blue/lan", 1), join(cluster, two, "blue/lan", 2)
+	one.Stop()
+	cluster.StopAPIServer()
+	require.Error(t, cluster.TryStart(one))
+	client.Reach(server)
+
+	status := awaitStatus(t, one, "blue/lan")
+	assert.Regexp(t, `blue/lan .* kept +list-not-received`, status)
+	assert.NotContains(t, status, "POD CIDRS")
+	assert.NotContains(t, status, "no node is known")
+	assert.Equal(t, 1, strings.Count(status, "list nodes at"), status)
+
+	check, err := one.Run("check")
+	require.Error(t, err)
+	assert.Regexp(t, `(?m)^FAIL +features .*network-attachment-definitions`, check)
+	assert.NotContains(t, check, "preview")
+
+	// The other agent has its lists, so the earlier lines of its check have all of its faults.
+	awaitStatus(t, two, "api-unreachable")
+	check, _ = two.Run("check")
+	assert.Regexp(t, `(?m)^ok +agent +runs`, check)
+
+	_, err = cluster.TryAttach(one.NewPod("blue/early"), "blue/lan", "net1", host(3))
+	require.ErrorContains(t, err, "has not received the list of segments")
+	assert.Equal(t, cni.CodeTryAgain, cni.AsError(err).Code)
+}
+
 func TestGCAndUninstall(t *testing.T) {
 	cluster, one, two := newCluster(t)
 	before, err := one.Namespace.State()

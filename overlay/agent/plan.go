@@ -6,6 +6,7 @@ import (
 	"errors"
 	"fmt"
 	"io"
+	"slices"
 	"strings"
 
 	"github.com/cnikit/cnikit/overlay/agent/internal/cli"
@@ -68,7 +69,7 @@ func (a *agent) plan(ctx context.Context) (reconcile.Plan, error) {
 			continue
 		}
 		if err := h.Plan(loading); err != nil {
-			a.sourceErrors = append(a.sourceErrors, fmt.Errorf("cannot preview the changes to %s: %w", h.node.name, err))
+			a.planErrors = append(a.planErrors, fmt.Errorf("%s: %w", h.node.name, err))
 		}
 	}
 
@@ -83,7 +84,12 @@ func (a *agent) printPlan(plan reconcile.Plan, to io.Writer) error {
 	}
 
 	changes := 0
-	errs := append(a.sourceErrors, call(a.description.Obstacles))
+	errs := slices.Clone(a.sourceErrors)
+	for _, err := range a.planErrors {
+		errs = append(errs, fmt.Errorf("cannot preview the changes to %w", err))
+	}
+	errs = append(errs, call(a.description.Obstacles))
+
 	for _, target := range plan.Targets {
 		for i, c := range target.Changes {
 			lines := []string{c.Text}

@@ -63,6 +63,7 @@ type agent struct {
 	files        *conflist.Keeper
 	reporter     *status.Reporter
 	sourceErrors []error
+	planErrors   []error            // The features have returned them from Plan.
 	notReady     reconcile.Findings // why no conflist could attach pods
 	mtu          int                // the pod MTU at the last update
 	receiving    bool               // the backend's essential targets had converged at the last refresh

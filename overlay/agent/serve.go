@@ -78,7 +78,7 @@ func (a *agent) serveControl(ctx context.Context) error {
 func (a *agent) serveOverview(w http.ResponseWriter, _ *http.Request) {
 	v := status.Overview{
 		Report: a.lastReport(), Build: a.opts.build, Pod: os.Getenv("POD_NAME"), Flags: a.opts.flags.Arguments,
-		Nodes: a.changes.Nodes(a.wholeTopology()),
+		Nodes: a.changes.Nodes(a.wholeTopology()), Secondary: a.opts.Secondary,
 	}
 	v.Starting = v.Inherited
 	for _, h := range a.hooks {

@@ -241,6 +241,9 @@ func (a *agent) blockers(r *status.Report, found reconcile.Findings) reconcile.F
 		}
 	case r.Stale: // ends for good with the first list of nodes
 		const reason = "this agent has not received the nodes yet"
+		if a.opts.Secondary { // The status has a line with the cause, and another for each of the program's watches.
+			return text.Lines(codes.NodesNotReceived, "", reason)
+		}
 		return text.Lines(codes.NodesNotReceived, "", strings.Join(append([]string{reason}, r.Source...), ": "))
 	}
 	return status.Select(found, reconcile.Blocker)

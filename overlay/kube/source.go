@@ -272,7 +272,7 @@ func restoreFailure(server string, lost []string) kubewatch.Failure {
 }
 
 func (r *run) reportError(err error) {
-	meanwhile := "no node is known so far"
+	meanwhile := "no list of nodes has arrived since the start" // The sink may have a stored one.
 	if r.mirror.complete() {
 		meanwhile = "the last known nodes stay in use"
 	}

@@ -269,7 +269,7 @@ func TestDownAtTheStart(t *testing.T) {
 	a := newAPIServer(t, behavior{}, apiNode("a", 1))
 	a.Down()
 	r := start(t, a.config(), Options{})
-	r.requireError(codes.APIUnreachable, a.URL+": dial tcp", "connection refused", "no node is known so far")
+	r.requireError(codes.APIUnreachable, a.URL+": dial tcp", "connection refused", "no list of nodes")
 	a.Up()
 	r.requireReplace(overlayNode("a", 1))
 	r.requireGood()
@@ -285,7 +285,7 @@ func TestRefusals(t *testing.T) {
 		want   []string
 	}{
 		"list is forbidden": {both(http.StatusForbidden), true, codes.APIForbidden, []string{
-			`cannot list resource "nodes"`, `a ClusterRole with the verbs get, list and watch`, "no node is known so far",
+			`cannot list resource "nodes"`, `a ClusterRole with the verbs get, list and watch`, "no list of nodes",
 		}},
 		"watch alone is forbidden": {map[string]int{"watch": http.StatusForbidden}, true, codes.APIForbidden, []string{
 			`cannot watch resource "nodes"`, "last known nodes",

@@ -232,8 +232,7 @@ func (m *mirror[T]) findings() reconcile.Findings {
 			Level: reconcile.Blocker, Code: codes.ListNotReceived, Subject: m.resource,
 			Message: "this agent has not received the " + m.resource + " yet",
 		}
-		if len(found) > 0 {
-			blocker.Message += ": " + found[0].Message
+		if len(found) > 0 { // A probe shows only the blocker.
 			blocker.Fix = found[0].Fix
 		}
 		found = append(found, blocker)

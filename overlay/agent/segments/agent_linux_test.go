@@ -52,7 +52,7 @@ func program(file string, primary bool) agent.Config {
 		}
 		return err
 	}
-	source := agent.Feature{Start: func(*agent.Node) (agent.Hooks, error) {
+	source := agent.Feature{Name: "source", Start: func(*agent.Node) (agent.Hooks, error) {
 		return agent.Hooks{Run: load, Plan: load, Files: map[string]func(){file: func() { _ = load(context.TODO()) }}}, nil
 	}}
 
@@ -167,7 +167,9 @@ func TestASecondaryAgentFromPlanToUninstall(t *testing.T) {
 	before := state()
 
 	assert.Contains(t, a.command(2, "plan"), `segment "shop/blue" with VNI 100 to 1 nodes`)
-	assert.Contains(t, a.command(0, "check"), codes.SegmentInvalid)
+	checked := a.command(0, "check")
+	assert.Contains(t, checked, codes.SegmentInvalid)
+	assert.Contains(t, checked, "this host has what the feature segments needs")
 	require.Equal(t, before, state())
 
 	running := a.launch()
@@ -202,6 +204,15 @@ func TestASecondaryAgentFromPlanToUninstall(t *testing.T) {
 		return err
 	})
 	assert.Contains(t, a.command(2, "check"), codes.PortTaken)
+}
+
+func TestCheckNamesAFeatureThatCannotReadItsSource(t *testing.T) {
+	t.Parallel()
+	a := newProcess(newSite(t, 1, "192.0.2.").nodes[0], false) // The file of the segments is missing.
+
+	checked := a.command(2, "check")
+	assert.Regexp(t, `(?m)^ok +nodes .*\nFAIL +features +source: open`, checked)
+	assert.Contains(t, a.command(1, "plan"), "cannot preview the changes to source: open")
 }
 
 func TestSegmentsBesideTheVXLANBackend(t *testing.T) {

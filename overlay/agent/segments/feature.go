@@ -7,6 +7,8 @@ import (
 	"fmt"
 	"slices"
 
+	"github.com/cnikit/cnikit/cni/netif"
+	"github.com/cnikit/cnikit/internal/codes"
 	"github.com/cnikit/cnikit/internal/wait"
 	"github.com/cnikit/cnikit/overlay"
 	"github.com/cnikit/cnikit/overlay/agent"
@@ -105,13 +107,21 @@ func (s *Set) metrics(rules *segmentrules.Rules) []agent.Metric {
 	}}
 }
 
-// check returns the faults that the check command's dry agent has found, and those that would stop the rules.
+// check returns the faults that the check command's dry agent has found, and what the kernel lacks.
 func (s *Set) check(context.Context, agent.Config) error {
 	if s.keeper == nil { // The command has reported why the feature could not start.
 		return nil
 	}
 
 	errs := []error{s.rules.Obstacles()}
+	for _, kind := range []string{"bridge", "vxlan"} {
+		if err := netif.CheckKind(kind); err != nil {
+			errs = append(errs, reconcile.Finding{
+				Code: codes.KernelUnsupported, Subject: kind, Fix: "run modprobe " + kind,
+				Message: fmt.Sprintf("segments need a %s interface: %v", kind, err),
+			})
+		}
+	}
 	for _, f := range append(s.rules.Findings(), s.findings()...) {
 		errs = append(errs, f)
 	}

@@ -118,7 +118,10 @@ func (s *Set) tables() []agent.Table {
 		add(c.label, c.VNI, c.id, s.phase(c), reason)
 	}
 	for id, have := range s.present {
-		if s.claims.byID[id] == nil {
+		switch {
+		case !s.complete:
+			add(have.label, have.vni, id, "kept", codes.ListNotReceived)
+		case s.claims.byID[id] == nil:
 			add(have.label, have.vni, id, "undeclared", "")
 		}
 	}

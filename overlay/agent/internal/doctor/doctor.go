@@ -297,7 +297,12 @@ func (d *Doctor) Agent(v status.Overview, pinged []overlay.Peer) {
 			faults = append(faults, reconcile.Finding{Code: codes.PeerUnreachable, Subject: p.Node, Message: p.Message})
 		}
 	}
+
+	printed := len(d.Results)
 	d.Check("agent", "is ready: "+v.Build, faults...)
+	if d.Files.Secondary && len(d.Results) == printed {
+		d.OK("agent", "runs, and reports no fault besides those above: "+v.Build)
+	}
 }
 
 // Port reports a fault if another program listens on the -http port.
