@@ -56,8 +56,8 @@ func (l Links) BridgeFor(link string) string {
 // BridgePrefix returns what the names of all bridges begin with.
 func (l Links) BridgePrefix() string { return bridgeKind + l.prefix }
 
-// Group returns the link group of all bridges and their ports. Unlike an alias, a link can be created with it, and rules
-// can match it on any kernel.
+// Group returns the link group of all bridges and their ports. Unlike an alias, a link can be created with it, and
+// rules can match it on any kernel.
 func (l Links) Group() uint32 {
 	number, _ := strconv.ParseUint(l.prefix, 32, 16)
 	return firstGroup + uint32(number)

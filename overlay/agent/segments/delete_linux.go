@@ -78,6 +78,7 @@ func deleteAsGroup(conn *hostnet.Conn, links []nl.SwitchLink) error {
 	return conn.DelGroup(group)
 }
 
+// regroup sets a link down, and moves it to the group that will be deleted.
 func regroup(conn *hostnet.Conn, l nl.SwitchLink, group uint32) error {
 	if id, _ := segment.ParseAlias(l.Alias); id == "" { // Without its group, nothing would show that the link is ours.
 		return conn.DelLink(l.Link())

@@ -30,8 +30,8 @@
 // # Ports
 //
 // Any link that joins a segment's bridge, such as a VM's tap, becomes a port. The agent gives it the link group that
-// the rules match, turns its ARP and IPv6 addresses off, and records the segment in an alternative name. From then on it
-// returns the port to that segment and to no other. To release a port, set it down, detach it, and delete that name.
+// the rules match, turns its ARP and IPv6 addresses off, and records the segment in an alternative name. From then on
+// it returns the port to that segment and to no other. To release a port, set it down, detach it, and delete that name.
 //
 // A segment's name is its identity. When a segment is deleted, its ports stay and reach nothing. If a segment with that
 // name is declared again, they join it, whatever its VNI. So never pass a name to another tenant while pods use it.

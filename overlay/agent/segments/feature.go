@@ -22,7 +22,7 @@ func (s *Set) Feature() agent.Feature {
 	return agent.Feature{
 		Name: "segments", Title: "Segments",
 		Flags: func(f *flag.FlagSet) {
-			f.Var((*cli.Number)(&s.port), "segment-port", "UDP `port` of the segments, the same on all nodes")
+			f.Var((*cli.Number)(&s.udpPort), "segment-port", "UDP `port` of the segments, the same on all nodes")
 		},
 		Start: s.start, Check: s.check, Uninstall: s.uninstall,
 	}
@@ -33,10 +33,10 @@ func (s *Set) Feature() agent.Feature {
 func (s *Set) validate(c agent.Config) error {
 	backend, _ := overlay.Describe(c.Backend)
 	switch {
-	case s.port < 1 || s.port > 65535:
-		return cli.Invalid("-segment-port", s.port, "is not a UDP port", "use 1 to 65535")
-	case s.port == backend.Packets.Port || s.port == backend.SecondPort:
-		return cli.Invalid("-segment-port", s.port, "is the port of the backend "+c.Backend.Name(),
+	case s.udpPort < 1 || s.udpPort > 65535:
+		return cli.Invalid("-segment-port", s.udpPort, "is not a UDP port", "use 1 to 65535")
+	case s.udpPort == backend.Packets.Port || s.udpPort == backend.SecondPort:
+		return cli.Invalid("-segment-port", s.udpPort, "is the port of the backend "+c.Backend.Name(),
 			"give the segments a port of their own")
 	case backend.Encrypted:
 		return fmt.Errorf("segments: the backend %s encrypts, but segments would travel unencrypted beside it; "+
@@ -47,7 +47,7 @@ func (s *Set) validate(c agent.Config) error {
 
 func (s *Set) newRules(c agent.Config) (*segmentrules.Rules, error) {
 	return segmentrules.New(segmentrules.Config{
-		Network: c.Network, Port: s.port, SkipAcceptForward: c.Filter.SkipAcceptForward,
+		Network: c.Network, Port: s.udpPort, SkipAcceptForward: c.Filter.SkipAcceptForward,
 	})
 }
 

@@ -73,7 +73,8 @@ func prune(conn *hostnet.Conn, have *present, addresses []netip.Addr) error {
 			entries = append(entries, *n)
 		}
 	})
-	if err := errors.Join(append(conn.WriteNeighbors(nl.Delete, entries), err)...); err != nil {
+	errs := conn.WriteNeighbors(nl.Delete, entries)
+	if err := errors.Join(append(errs, err)...); err != nil {
 		return err
 	}
 

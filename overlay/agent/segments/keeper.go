@@ -44,12 +44,12 @@ type agentSide struct {
 // formerDevices is the only key of the table of handovers.
 const formerDevices = "devices whose VNI has passed to another segment"
 
-// A state is a segment on this node.
+// A state is what the engine compares of a segment on this node.
 type state struct {
 	label  string // It is the quoted name.
 	vni    int
-	peers  []netip.Addr // They are sorted.
-	faults string
+	peers  []netip.Addr // These are the other nodes in its flood list, sorted.
+	faults string       // It lists all other differences, and is empty in a desired state.
 }
 
 func (s state) equal(o state) bool {
@@ -64,7 +64,7 @@ func (s state) String() string {
 // A port is a link that belongs on a segment's bridge.
 type port struct {
 	segment segment.ID
-	faults  string
+	faults  string // It lists the needed repairs, and is empty in a desired state.
 }
 
 func (p port) String() string {
@@ -123,6 +123,7 @@ func (s *Set) changeNodes(self *overlay.Peer, c overlay.Change) {
 
 // The remaining methods are called with s.mu held.
 
+// stateOf returns the desired state for a claim.
 func (s *Set) stateOf(c *claim) state {
 	return state{label: c.label, vni: c.VNI, peers: s.nodes.floodList(c.Segment)}
 }
@@ -172,11 +173,12 @@ func (s *Set) publishAll() {
 		}
 	}
 
-	switch {
-	case !s.nodes.self.IsValid():
-	case s.complete:
+	if !s.nodes.self.IsValid() {
+		return
+	}
+	if s.complete {
 		s.segments.Replace(all)
-	default: // The adopted segments follow the addresses of their nodes.
+	} else { // The adopted segments follow the addresses of their nodes.
 		s.segments.Amend(all, nil)
 	}
 }
@@ -192,14 +194,17 @@ func (s *Set) inDoubt(id segment.ID) bool {
 
 // decide returns the claim that this node should carry out for a segment, or nil, and records it.
 func (s *Set) decide(id segment.ID) *claim {
-	switch c := s.claims.byID[id]; {
-	case s.inDoubt(id):
-	case c != nil && c.spans(s.node):
-		s.wanted[id] = c
-	default:
-		delete(s.wanted, id)
+	if s.inDoubt(id) {
+		return s.wanted[id]
 	}
-	return s.wanted[id]
+
+	c := s.claims.byID[id]
+	if c == nil || !c.spans(s.node) {
+		delete(s.wanted, id)
+		return nil
+	}
+	s.wanted[id] = c
+	return c
 }
 
 // adopt makes the present state of a segment the desired one, if it is in doubt and has none. The engine then repairs
@@ -210,6 +215,7 @@ func (s *Set) adopt(id segment.ID, have state) {
 		return
 	}
 
+	// This claim has no name, because an alias may have only a part of it, and it takes no part in any conflict.
 	c := &claim{Segment: Segment{VNI: have.vni, Nodes: []string{s.node}}, id: id, label: have.label}
 	for _, address := range have.peers {
 		c.Nodes = append(c.Nodes, s.nodes.names[address])

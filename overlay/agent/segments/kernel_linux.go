@@ -18,7 +18,7 @@ type kernel struct {
 	dialer hostnet.Dialer
 
 	// mu is held during each read or write, so that an event is never compared with a half-made segment. It is taken
-	// before the set's lock, and guards the rest.
+	// before the set's lock, and guards the fields below.
 	mu       sync.Mutex
 	underlay underlay            // The last observation has used it.
 	owned    map[int]segment.ID  // It has the key of each bridge and VXLAN device by link index; see keyOf.
@@ -111,7 +111,8 @@ type underlay struct {
 }
 
 // readUnderlay returns the current underlay. While no link has the node's address, the MTU stays as it was.
-func (k *kernel) readUnderlay(conn *hostnet.Conn) (u underlay, _ error) {
+func (k *kernel) readUnderlay(conn *hostnet.Conn) (underlay, error) {
+	var u underlay
 	k.set.locked(func() { u.local = k.set.nodes.self })
 	if !u.local.IsValid() {
 		return u, nil

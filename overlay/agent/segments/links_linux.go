@@ -3,15 +3,8 @@ package segments
 import (
 	"cmp"
 	"context"
-	"errors"
-	"fmt"
-	"slices"
 	"strings"
 
-	"github.com/vishvananda/netlink"
-	"golang.org/x/sys/unix"
-
-	"github.com/cnikit/cnikit/internal/inet"
 	"github.com/cnikit/cnikit/internal/kernel/nl"
 	"github.com/cnikit/cnikit/internal/segment"
 	"github.com/cnikit/cnikit/overlay/internal/batch"
@@ -88,7 +81,8 @@ func (k *kernel) observeSegments(conn *hostnet.Conn) (map[segment.ID]state, erro
 	return k.set.observed(found, k.obstacles(conn, found, u)), nil
 }
 
-// readSegments discards an interrupted dump, because Bridge and the events rely on all links.
+// readSegments reads all segments from the kernel. It discards an interrupted dump,
+// because Bridge and the events rely on all links.
 func (k *kernel) readSegments(conn *hostnet.Conn, u underlay) (found []present, _ error) {
 	links, err := conn.SwitchLinks()
 	if err != nil {
@@ -104,7 +98,13 @@ func (k *kernel) readSegments(conn *hostnet.Conn, u underlay) (found []present, 
 	}
 
 	k.underlay = u
-	k.rivals = slices.Clone(slices.DeleteFunc(links, func(l nl.SwitchLink) bool { return !k.isRival(l) }))
+	k.rivals = nil
+	for _, l := range links {
+		if k.isRival(l) {
+			k.rivals = append(k.rivals, l)
+		}
+	}
+
 	clear(k.owned)
 	for _, have := range found {
 		k.own(have)
@@ -115,17 +115,20 @@ func (k *kernel) readSegments(conn *hostnet.Conn, u underlay) (found []present, 
 // readSegment compares a segment's links with the settings that all must have, and reads its flood list.
 func (k *kernel) readSegment(conn *hostnet.Conn, id segment.ID, p pair, u underlay) (present, error) {
 	_, label := segment.ParseAlias(cmp.Or(p.bridge.Alias, p.device.Alias))
-	have := present{id: id, state: state{label: label, vni: p.device.VNI}, bridge: p.bridge.Index, device: p.device.Index}
+	have := present{
+		id: id, state: state{label: label, vni: p.device.VNI}, bridge: p.bridge.Index, device: p.device.Index,
+	}
 
 	var faults []string
-	for i, l := range []nl.SwitchLink{p.bridge, p.device} {
-		kind := [...]string{"bridge", "device"}[i]
+	inspect := func(kind string, l nl.SwitchLink) {
 		if l.Index == 0 {
 			faults = append(faults, "no "+kind)
 		} else if repairs := k.repairs(conn, l, have, u); len(repairs) > 0 {
 			faults = append(faults, kind+": "+repairs.String())
 		}
 	}
+	inspect("bridge", p.bridge)
+	inspect("device", p.device)
 
 	err := k.readFloodList(conn, &have)
 	if have.misdirected {
@@ -140,96 +143,6 @@ func (k *kernel) own(have present) {
 	k.owned[have.bridge] = have.id
 	k.owned[have.device] = have.id
 	delete(k.owned, 0)
-}
-
-// A repair corrects one setting of a link.
-type repair struct {
-	needed bool
-	fault  string
-	do     func() error
-}
-
-type repairs []repair
-
-// needed returns the repairs that a link needs.
-func needed(all ...repair) repairs {
-	return slices.DeleteFunc(all, func(r repair) bool { return !r.needed })
-}
-
-func (all repairs) String() string {
-	var faults []string
-	for _, r := range all {
-		faults = append(faults, r.fault)
-	}
-	return strings.Join(faults, ", ")
-}
-
-// run stops at the first error, so that a link never goes up before it is closed.
-func (all repairs) run() error {
-	for _, r := range all {
-		if err := r.do(); err != nil {
-			return err
-		}
-	}
-	return nil
-}
-
-// repairs returns what a bridge or VXLAN device of a segment needs, in the order in which it is safe.
-func (k *kernel) repairs(conn *hostnet.Conn, l nl.SwitchLink, of present, u underlay) repairs {
-	link, isDevice := l.Link(), l.Kind == "vxlan"
-	group, alias := k.names.Group(), of.id.Alias(of.label)
-
-	// New pods get the bridge's MTU. That of the device is never lowered, because it would then drop the full-size
-	// frames of running pods in silence.
-	wrongMTU := l.MTU != u.mtu
-	if isDevice {
-		wrongMTU = l.MTU < u.mtu
-	}
-	gainsIPv6 := l.MTU < hostnet.MinIPv6MTU && u.mtu >= hostnet.MinIPv6MTU
-
-	return needed(
-		repair{isDevice && k.unfit(l, u), "must be replaced", func() error {
-			return fmt.Errorf("the kernel has not applied the settings of the device %s", l.Name)
-		}},
-		repair{l.Group != group, "wrong group", func() error { return conn.SetGroup(link, int(group)) }},
-		repair{l.Alias != alias, "wrong alias", func() error { return conn.SetAlias(link, alias) }},
-		repair{wrongMTU, fmt.Sprintf("MTU %d instead of %d", l.MTU, u.mtu), func() error {
-			return conn.SetMTU(link, u.mtu)
-		}},
-		repair{l.LinkLocal || gainsIPv6, "IPv6", func() error { return stopIPv6(conn, l) }},
-		repair{l.ARP, "ARP", func() error { return conn.SetARP(link, false) }},
-		repair{l.Talks, "STP or multicast snooping", func() error { return conn.SilenceBridge(link) }},
-		repair{!isDevice && l.Master != 0, "has a master", func() error { return conn.SetNoMaster(link) }},
-		repair{isDevice && l.Local != u.local, "wrong local address", func() error {
-			return conn.ChangeVXLAN(link, nl.VXLANChange{Local: u.local})
-		}},
-		repair{isDevice && l.Master != of.bridge, "not on its bridge", func() error {
-			return conn.SetMaster(link, nl.SwitchLink{Index: of.bridge}.Link())
-		}},
-		repair{!l.Up, "down", func() error { return conn.SetUp(link) }},
-	)
-}
-
-// unfit reports whether a VXLAN device has settings that only a new device corrects.
-func (k *kernel) unfit(l nl.SwitchLink, u underlay) bool {
-	return l.Port != k.set.port || l.Local.BitLen() != u.local.BitLen() || !l.Learns || l.Filtered
-}
-
-// stopIPv6 keeps IPv6 from giving a link an address, and removes those that it has. It needs no writable /proc/sys.
-func stopIPv6(conn *hostnet.Conn, l nl.SwitchLink) error {
-	err := conn.SetNoLinkLocal(l.Link())
-	if errors.Is(err, unix.EAFNOSUPPORT) || errors.Is(err, unix.EOPNOTSUPP) { // The kernel has no IPv6.
-		return nil
-	}
-	if err != nil || !l.Up {
-		return err
-	}
-
-	addresses, err := conn.LinkAddrs(l.Link(), netlink.FAMILY_V6)
-	for _, a := range addresses {
-		err = errors.Join(err, conn.DelAddr(l.Link(), &netlink.Addr{IPNet: inet.IPNet(a.Prefix)}))
-	}
-	return err
 }
 
 // applySegment creates or repairs a segment. It reads the links again, because the observation may be old.
@@ -253,22 +166,24 @@ func (k *kernel) applySegment(conn *hostnet.Conn, id segment.ID, want state, u u
 		err = k.writeFloodList(conn, &have, want.peers)
 	}
 
-	if err == nil && have.failure != nil { // An obstacle has gone, and only an observation ends its finding.
+	switch {
+	case err != nil:
+		have.faults = "incomplete"
+		k.expected = true // The engine observes before it tries again.
+	case have.failure != nil: // An obstacle has gone, and only an observation ends its finding.
+		have.state = want
 		k.noteOwnWrite()
+	default:
+		have.state = want
 	}
 
 	have.failure = err
-	if err == nil {
-		have.state = want
-	} else {
-		have.faults = "incomplete"
-		k.expected = true // The engine observes before it tries again.
-	}
 	k.own(have)
 	k.set.locked(func() { k.set.record(have) })
 	return err
 }
 
+// ensureBridge creates or repairs a segment's bridge, and notes its index in have.
 func (k *kernel) ensureBridge(conn *hostnet.Conn, have *present, u underlay) error {
 	name := have.id.Bridge()
 	l, err := k.find(conn, name, have.id)
@@ -286,6 +201,7 @@ func (k *kernel) ensureBridge(conn *hostnet.Conn, have *present, u underlay) err
 	return k.repairs(conn, l, *have, u).run()
 }
 
+// ensureDevice creates, replaces or repairs a segment's VXLAN device, and notes its index and VNI in have.
 func (k *kernel) ensureDevice(conn *hostnet.Conn, vni int, have *present, u underlay) error {
 	name := k.names.Device(have.id.Bridge())
 	l, err := k.find(conn, name, have.id)
@@ -302,7 +218,7 @@ func (k *kernel) ensureDevice(conn *hostnet.Conn, vni int, have *present, u unde
 	}
 	if l.Index == 0 {
 		l, err = k.create(conn, nl.SwitchLink{
-			Kind: "vxlan", Name: name, Master: have.bridge, VNI: vni, Port: k.set.port, Local: u.local,
+			Kind: "vxlan", Name: name, Master: have.bridge, VNI: vni, Port: k.set.udpPort, Local: u.local,
 		})
 		have.floods = nil
 	}

@@ -15,7 +15,7 @@ import (
 // isRival reports whether a link of another program has the segments' UDP port, or a name that a segment could need.
 // Any VXLAN device on the port counts, although the kernel would share it, because the rules guard all of it.
 func (k *kernel) isRival(l nl.SwitchLink) bool {
-	inTheWay := l.Port == k.set.port || k.names.BridgeFor(l.Name) != ""
+	inTheWay := l.Port == k.set.udpPort || k.names.BridgeFor(l.Name) != ""
 	return inTheWay && k.keyOf(l) == ""
 }
 
@@ -28,7 +28,7 @@ func (k *kernel) obstacles(conn *hostnet.Conn, segments []present, u underlay) (
 			switch {
 			case named != nil && s.wanted[named.id] != nil:
 				found = append(found, nameTaken(l.Name, l))
-			case l.Port != s.port:
+			case l.Port != s.udpPort:
 			case s.claims.byVNI[l.VNI] != nil:
 				found = append(found, k.vniTaken(l))
 			default:
@@ -41,7 +41,7 @@ func (k *kernel) obstacles(conn *hostnet.Conn, segments []present, u underlay) (
 	if u.local.Is6() {
 		network = "udp6"
 	}
-	if !k.deviceListens(conn, segments) && conn.PortInUse(network, s.port) {
+	if !k.deviceListens(conn, segments) && conn.PortInUse(network, s.udpPort) {
 		found = append(found, k.portTaken("a program on this node"))
 	}
 	return found
@@ -49,7 +49,7 @@ func (k *kernel) obstacles(conn *hostnet.Conn, segments []present, u underlay) (
 
 // deviceListens reports whether a VXLAN device, ours or not, has bound the port.
 func (k *kernel) deviceListens(conn *hostnet.Conn, segments []present) bool {
-	listens := func(l nl.SwitchLink) bool { return l.Up && l.Port == k.set.port }
+	listens := func(l nl.SwitchLink) bool { return l.Up && l.Port == k.set.udpPort }
 	return slices.ContainsFunc(k.rivals, listens) || slices.ContainsFunc(segments, func(have present) bool {
 		l, err := conn.SwitchLink(have.device, "")
 		return err == nil && listens(l)
@@ -61,7 +61,7 @@ func (k *kernel) explain(err error, vni int) error {
 	portInUse := errors.Is(err, unix.EADDRINUSE)
 	for _, l := range k.rivals {
 		switch {
-		case l.Port != k.set.port:
+		case l.Port != k.set.udpPort:
 		case l.VNI == vni && errors.Is(err, nl.ErrExists):
 			return k.vniTaken(l)
 		case l.Up && portInUse:
@@ -83,9 +83,9 @@ func nameTaken(name string, l nl.SwitchLink) reconcile.Finding {
 
 func (k *kernel) vniTaken(l nl.SwitchLink) reconcile.Finding {
 	const hasOwnMAC = false
-	return hostnet.VNITaken(l.Name, l.VNI, k.set.port, hasOwnMAC).Finding()
+	return hostnet.VNITaken(l.Name, l.VNI, k.set.udpPort, hasOwnMAC).Finding()
 }
 
 func (k *kernel) portTaken(user string) reconcile.Finding {
-	return hostnet.PortTaken(k.set.port, user, "stop it, or use another -segment-port on all nodes").Finding()
+	return hostnet.PortTaken(k.set.udpPort, user, "stop it, or use another -segment-port on all nodes").Finding()
 }

@@ -102,7 +102,7 @@ func (k *kernel) portRepairs(conn *hostnet.Conn, l nl.SwitchLink) (segment.ID, r
 func (k *kernel) homeOf(conn *hostnet.Conn, l nl.SwitchLink, recorded segment.ID) (segment.ID, nl.SwitchLink, error) {
 	var none nl.SwitchLink
 	switch {
-	case k.keyOf(l) != "":
+	case k.keyOf(l) != "": // Our own links are no ports, although a device has a master.
 	case recorded != "":
 		bridge, err := conn.SwitchLink(0, recorded.Bridge())
 		if k.keyOf(bridge) == recorded {

@@ -15,7 +15,7 @@ type present struct {
 	bridge, device int          // These are link indexes, or 0.
 	floods         []netip.Addr // Unlike peers, it includes the addresses that belong to no node.
 	misdirected    bool         // The device has forwarding entries with another port or VNI.
-	failure        error        // The last write has returned it.
+	failure        error        // It is the error of the last write, until the segment is intact.
 }
 
 // observed records all segments that the kernel has, and returns them in the form of the desired ones.
@@ -33,7 +33,7 @@ func (s *Set) observed(found []present, obstacles reconcile.Findings) map[segmen
 		have.peers = s.nodes.known(have.floods)
 		if len(have.peers) == len(have.floods) {
 			have.floods = have.peers // That may be the list which all segments share.
-		} else {
+		} else { // Some addresses belong to no node.
 			s.trigger(s.remotes)
 		}
 		if have.faults != "" {
@@ -100,6 +100,7 @@ func (s *Set) forgetDevice(id segment.ID) {
 	}
 }
 
+// forget notes that the kernel has nothing of a segment.
 func (s *Set) forget(id segment.ID) {
 	if vni := s.present[id].vni; s.vnis[vni] == id {
 		delete(s.vnis, vni)

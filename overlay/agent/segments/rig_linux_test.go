@@ -99,7 +99,7 @@ func (n *node) start() {
 func (n *node) prepare() {
 	var err error
 	n.set = New(Options{Port: n.port})
-	n.rules, err = segmentrules.New(segmentrules.Config{Network: network, NetNS: n.Path(), Port: n.set.port})
+	n.rules, err = segmentrules.New(segmentrules.Config{Network: network, NetNS: n.Path(), Port: n.set.udpPort})
 	require.NoError(n.T, err)
 
 	rules, targets := n.rules.Describe(), n.rules.Targets()

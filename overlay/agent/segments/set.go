@@ -46,9 +46,9 @@ type Segment struct {
 
 // A Set holds the segments of one agent by name. Its methods are safe for concurrent use, also before the agent starts.
 type Set struct {
-	port int
+	udpPort int
 
-	mu        sync.Mutex // It guards the rest, and is never held during I/O.
+	mu        sync.Mutex // It guards the other fields, and is never held during I/O.
 	claims    claims
 	complete  bool // Replace has been called.
 	nodes     nodes
@@ -63,7 +63,7 @@ type Set struct {
 // New returns an empty set. Pass its [Set.Feature] to an agent.
 func New(o Options) *Set {
 	return &Set{
-		port: cmp.Or(o.Port, defaultPort), claims: newClaims(segment.Links{}), nodes: newNodes(),
+		udpPort: cmp.Or(o.Port, defaultPort), claims: newClaims(segment.Links{}), nodes: newNodes(),
 		wanted: map[segment.ID]*claim{}, present: map[segment.ID]present{}, vnis: map[int]segment.ID{},
 		flawed: map[string]reconcile.Finding{},
 	}
