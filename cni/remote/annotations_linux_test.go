@@ -24,8 +24,12 @@ func TestNoticesTellUnknownAnnotationsFromNone(t *testing.T) {
 		members []string
 		want    map[string]string
 	}{
-		"some":           {[]string{wantsAnnotations, annotated}, map[string]string{"example.com/quota": "7", "example.com/tier": ""}},
-		"none":           {[]string{wantsAnnotations, passing(`{}`)}, map[string]string{"example.com/quota": "", "example.com/tier": ""}},
+		"some": {
+			[]string{wantsAnnotations, annotated}, map[string]string{"example.com/quota": "7", "example.com/tier": ""},
+		},
+		"none": {
+			[]string{wantsAnnotations, passing(`{}`)}, map[string]string{"example.com/quota": "", "example.com/tier": ""},
+		},
 		"not passed":     {[]string{wantsAnnotations}, map[string]string{}},
 		"passed as null": {[]string{wantsAnnotations, passing(`null`)}, map[string]string{}},
 		"not named":      {[]string{annotated}, nil},

@@ -36,7 +36,8 @@ func TestQueryGetsTypedAnswer(t *testing.T) {
 	t.Parallel()
 	const odd remote.Query[string, string] = "../a b?c=%zz/ü\r\n"
 	c, s := newClient(t), answering(lengthOfName)
-	s.Answers = append(s.Answers, server.Answering(odd, func(_ context.Context, q string) (string, error) { return q + "!", nil }))
+	exclaim := func(_ context.Context, q string) (string, error) { return q + "!", nil }
+	s.Answers = append(s.Answers, server.Answering(odd, exclaim))
 	start(t, c, s)
 
 	for _, command := range []cni.Command{add, del, check, status, gc} {
@@ -50,7 +51,8 @@ func TestQueryGetsTypedAnswer(t *testing.T) {
 	require.NoError(t, err)
 	assert.Equal(t, "hello!", answer)
 
-	vlan, err := remote.Query[map[string]any, int](findVLAN).Ask(t.Context(), c, add, map[string]any{"Namespace": "a", "New": 1})
+	newer := map[string]any{"Namespace": "a", "New": 1}
+	vlan, err := remote.Query[map[string]any, int](findVLAN).Ask(t.Context(), c, add, newer)
 	require.NoError(t, err, "a newer plugin may add fields")
 	assert.Equal(t, 1, vlan)
 }
@@ -151,7 +153,8 @@ func TestBrokenQueries(t *testing.T) {
 		return err
 	}
 	requireCode(t, askVLAN(t, c, add), 999, "panic in the node agent: no tenants")
-	requireCode(t, ask("later", add, 1), 7, "does not provide the service /v1/query/later; enable the service in the agent, or upgrade")
+	requireCode(t, ask("later", add, 1), 7,
+		"does not provide the service /v1/query/later; enable the service in the agent, or upgrade")
 	requireCode(t, ask("later", status, 1), 50, "does not provide the service /v1/query/later")
 	requireCode(t, ask("repeat", add, "one"), 6, `cannot read the question of the query "repeat"`)
 	requireCode(t, ask("repeat", add, 1), 6, `read the node agent's answer to the query "repeat"`)

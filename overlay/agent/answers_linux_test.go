@@ -139,7 +139,8 @@ func TestAnAnswerThatHangsRestartsTheAgentButLeavesTheNodeReady(t *testing.T) {
 		synctest.Wait()
 		found := a.stuckHooks()
 		require.Len(t, found, 1)
-		assert.Equal(t, []any{codes.HookStuck, "doorman", reconcile.Warning}, []any{found[0].Code, found[0].Subject, found[0].Level})
+		assert.Equal(t, []any{codes.HookStuck, "doorman", reconcile.Warning},
+			[]any{found[0].Code, found[0].Subject, found[0].Level})
 		assert.Empty(t, a.stuckForAllPods())
 		assert.ErrorContains(t, a.calls.Health(), `Answers["greet"]`)
 

@@ -128,7 +128,8 @@ func TestOnlyPodsWithoutRecordedAnnotationsLoseTheirEntries(t *testing.T) {
 	// A program with neither a plugin nor annotations fills its maps by itself.
 	n.Kill()
 	n.start("-unchained")
-	assert.Never(t, func() bool { return strings.Contains(n.status(), codes.BPFMapsEmptied) }, time.Second, 200*time.Millisecond)
+	assert.Never(t, func() bool { return strings.Contains(n.status(), codes.BPFMapsEmptied) },
+		time.Second, 200*time.Millisecond)
 }
 
 // The last release of the example may have kept its quotas only in the map.

@@ -76,7 +76,7 @@ type Cluster struct {
 	mu        sync.Mutex
 	connected *API
 	watched   bool // The program has called Watch.
-	shares
+	shares         //nolint:unused // kubewatch.ShareOf reaches it through an interface.
 }
 
 // An API is a program's access to Kubernetes. The agent lists and watches a resource itself only if its informer

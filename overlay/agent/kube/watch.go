@@ -110,7 +110,7 @@ type watch[T any] struct {
 // connect finds the source of the objects. It sends no request.
 func (w *watch[T]) connect(c *Cluster, r schema.GroupVersionResource, wire reflect.Type, log *slog.Logger) error {
 	if r.Version == "" || r.Resource == "" || r.Resource != strings.ToLower(r.Resource) {
-		return fmt.Errorf(`Version=%q, Resource=%q: is not a resource; use a version such as "v1" `+
+		return fmt.Errorf(`version=%q, resource=%q: is not a resource; use a version such as "v1" `+
 			`and a plural in lower case, as kubectl api-resources prints them`, r.Version, r.Resource)
 	}
 	api, err := c.API()
@@ -228,7 +228,7 @@ func (w *watch[T]) awaitList(ctx context.Context) error {
 }
 
 // shares is embedded by Cluster under a name that is not exported.
-type shares = kubewatch.Shares
+type shares = kubewatch.Shares //nolint:unused // Only Cluster embeds it.
 
 // shareNodes returns a source that also serves each [Watch] of Nodes.
 func (c *Cluster) shareNodes(source overlay.Source) overlay.Source {

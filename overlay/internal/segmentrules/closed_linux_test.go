@@ -3,6 +3,7 @@ package segmentrules_test
 import (
 	"bytes"
 	"fmt"
+	"maps"
 	"net"
 	"net/netip"
 	"slices"
@@ -98,9 +99,7 @@ func TestASegmentIsClosed(t *testing.T) {
 				s := newSite(t, ipv4)
 				s.filterBridges(filtered)
 				pod, probes := s.a.pods[blue], s.waysOut()
-				for name, p := range s.waysIn() {
-					probes[name] = p
-				}
+				maps.Copy(probes, s.waysIn())
 
 				if foreign {
 					s.a.IP("link set veth100 group 0", "link set veth200 group 0")
