@@ -104,7 +104,7 @@
 //
 // With [Config.Segment], the bridge is that of a layer 2 segment, which a node agent with package
 // overlay/agent/segments keeps. ADD takes the MTU from it, and fails with code 11 while it is missing or down. Before
-// the node's end becomes a port, it gets the bridge's link group, an alternative name that records the bridge, and
+// the node's end becomes a port, it gets the bridge's link group, an alternative name that records the segment, and
 // neither ARP nor IPv6. The agent's rules thus cover its first frame, and the agent can put it back if the bridge is
 // deleted.
 //
