@@ -163,5 +163,5 @@ func TestWatchRefusesWhatCannotWork(t *testing.T) {
 		return
 	}
 	watchNotes[corev1.Namespace](p, corev1.SchemeGroupVersion.WithResource("Namespace"))
-	require.ErrorContains(t, agent.Run(t.Context(), p.config, p.flags...), `Resource="Namespace": is not a resource`)
+	require.ErrorContains(t, agent.Run(t.Context(), p.config, p.flags...), `resource="Namespace": is not a resource`)
 }
