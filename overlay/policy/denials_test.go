@@ -86,7 +86,7 @@ func TestOptionsDoNotChangeThePathOfAllowedPackets(t *testing.T) {
 	for _, name := range []string{"ingress", "ingress_replies", "egress", "egress_replies", "to_node"} {
 		accepting := 0
 		for i, r := range plain.Chains[name].Rules {
-			if r.Comment == "a pod to itself" {
+			if r.Comment == "frames of layer 2 segments" {
 				accepting = i + 1
 			}
 		}
