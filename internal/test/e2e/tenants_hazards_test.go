@@ -260,16 +260,9 @@ func (c *tenancy) testOnlyNodesSend(t *testing.T) {
 
 // testHostPort has a pod ask for the segments' port of its node.
 func (c *tenancy) testHostPort(t *testing.T) {
-	spec := podSpec(c.nodes[1].Name())
-	spec.Containers[0].Ports = []core.ContainerPort{
-		{Protocol: core.ProtocolUDP, ContainerPort: textPort, HostPort: segmentPort},
-		{Protocol: core.ProtocolUDP, ContainerPort: textPort, HostPort: textPort},
-	}
-	_, err := c.core.Pods(user).Create(t.Context(), &core.Pod{ObjectMeta: metav1.ObjectMeta{Name: "port"}, Spec: spec},
-		metav1.CreateOptions{})
-	require.NoError(t, err)
+	receiver := c.runWithHostPorts(t)
 	defer c.deletePods(t, "port")
-	in := listenUDP(t, c.awaitPod(t, "port").ns, textPort)
+	in := listenUDP(t, receiver.ns, textPort)
 	in.awaitText(t, "to the other host port", func(text string) {
 		sendUDP(t, c.nodes[0].Namespace(), anySource, netip.AddrPortFrom(c.nodes[1].Addr(), textPort), text)
 	})
@@ -278,6 +271,19 @@ func (c *tenancy) testHostPort(t *testing.T) {
 	shellOn(t, c.nodes[1], fmt.Sprint("conntrack -D -p udp --dport ", segmentPort, " || true"))
 	c.shop[1].frames.awaitText(t, "past the host port", func(text string) { c.shop[0].broadcast(t, text) })
 	in.requireNone(t, "past the host port")
+}
+
+// runWithHostPorts starts the pod "port" on the second node. One of its host ports is that of the segments.
+func (c *tenancy) runWithHostPorts(t *testing.T) *pod {
+	spec := podSpec(c.nodes[1].Name())
+	spec.Containers[0].Ports = []core.ContainerPort{
+		{Protocol: core.ProtocolUDP, ContainerPort: textPort, HostPort: segmentPort},
+		{Protocol: core.ProtocolUDP, ContainerPort: textPort, HostPort: textPort},
+	}
+	_, err := c.core.Pods(user).Create(t.Context(), &core.Pod{ObjectMeta: metav1.ObjectMeta{Name: "port"}, Spec: spec},
+		metav1.CreateOptions{})
+	require.NoError(t, err)
+	return c.awaitPod(t, "port")
 }
 
 // testForeignSegment has pods that name another namespace's definition, VNI or bridge.

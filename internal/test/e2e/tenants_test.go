@@ -87,6 +87,8 @@ func (c *tenancy) test(t *testing.T) {
 	shellOn(t, c.nodes[0], forwardPolicy("DROP"))
 	c.steady = c.runPods(t, "steady", c.nodes...)
 	requireStreams(t, c.steady)
+
+	c.useSecondNode(t)
 	c.before = map[*cluster.Node]cnitest.State{}
 	for _, n := range c.nodes {
 		c.before[n] = wholeState(t, n)
@@ -121,6 +123,24 @@ func (c *tenancy) test(t *testing.T) {
 	t.Run("the agents are killed", c.testAgentsKilled)
 	t.Run("check still finds nothing", c.requireCleanChecks)
 	t.Run("uninstall leaves the nodes as they were", c.testUninstall)
+}
+
+// useSecondNode creates the state that later steps leave behind although it isn't the tenant network's: the chains of
+// iptables for a FORWARD policy, and those of the primary network for its first host port.
+func (c *tenancy) useSecondNode(t *testing.T) {
+	const listPorts = "ip -o link show master cni0 | cut -d: -f2"
+	n := c.nodes[1]
+	shellOn(t, n, forwardPolicy("DROP")+";"+forwardPolicy("ACCEPT"))
+
+	ports := shellOn(t, n, listPorts)
+	c.runWithHostPorts(t)
+	c.deletePods(t, "port")
+	await(t, "the runtime has removed the pod", func() string {
+		if now := shellOn(t, n, listPorts); now != ports {
+			return "the bridge has the ports " + now
+		}
+		return ""
+	})
 }
 
 const shellImage = "localhost/shell:1"
@@ -247,8 +267,15 @@ func (c *tenancy) testUninstall(t *testing.T) {
 		t.Log(c.shell(t, find(t, "(?s)## Uninstall\n.*?```sh\n(.*?)```", fileText(t, c.dir, "README.md"))))
 	})
 
+	await(t, "the nodes are as they were", func() (differences string) {
+		for _, n := range c.nodes {
+			if diff := c.before[n].Diff(wholeState(t, n)); diff != "" {
+				differences += fmt.Sprintf("\n%s:\n%s", n.Name(), diff)
+			}
+		}
+		return differences
+	})
 	for _, n := range c.nodes {
-		await(t, n.Name()+" is as it was", func() string { return c.before[n].Diff(wholeState(t, n)) })
 		c.requireNotFalse(t, n)
 	}
 	requireStreams(t, append(c.runPods(t, "later", c.nodes[:2]...), c.steady[2]))
@@ -256,12 +283,19 @@ func (c *tenancy) testUninstall(t *testing.T) {
 clusterrolebindings,flowschemas | grep -v localhost/`), tenantProgram) // a Node lists its images
 }
 
-// wholeState returns a node's network with its sysctls, and the files of networks. It omits kube-proxy's rules, which
-// follow the Services.
+// wholeState returns a node's network with its sysctls, and the files of networks. It omits what follows the cluster's
+// objects: kube-proxy's rules, the handles of our policy rules, and the cache of the ports of the primary bridge.
 func wholeState(t *testing.T, n *cluster.Node) cnitest.State {
 	state := ground(t, n)
 	state = append(state, strings.Split(shellOn(t, n, `sysctl -e net.ipv4 net.ipv6 net.bridge 2>/dev/null
 		find /run/`+tenantProgram+`/* /var/lib/cni -path '*`+tenantProgram+`*' 2>/dev/null || true`), "\n")...)
+
+	policyHandle := regexp.MustCompile(`^(nft rule inet cnikit_policy_cnikit \S+) handle \d+`)
+	for i, line := range state {
+		state[i] = policyHandle.ReplaceAllString(line, "$1")
+	}
 	slices.Sort(state)
-	return slices.DeleteFunc(state, regexp.MustCompile(`kube-proxy|KUBE-`).MatchString)
+
+	primaryBridge := strings.TrimSpace(shellOn(t, n, "ip -o link show cni0 | cut -d: -f1"))
+	return slices.DeleteFunc(state, regexp.MustCompile(`kube-proxy|KUBE-|-bridge-`+primaryBridge+`\.ports`).MatchString)
 }
