@@ -49,10 +49,15 @@ type selection struct {
 }
 
 func main() {
-	skel.PluginMainFuncs(skel.CNIFuncs{Add: add, Del: del}, version.All, "stand-in for multus")
+	ctx := context.Background() //nolint:forbidigo // main owns the process
+	funcs := skel.CNIFuncs{
+		Add: func(args *skel.CmdArgs) error { return add(ctx, args) },
+		Del: func(args *skel.CmdArgs) error { return del(ctx, args) },
+	}
+	skel.PluginMainFuncs(funcs, version.All, "stand-in for multus")
 }
 
-func add(args *skel.CmdArgs) error {
+func add(ctx context.Context, args *skel.CmdArgs) error {
 	var c config
 	if err := json.Unmarshal(args.StdinData, &c); err != nil {
 		return err
@@ -80,7 +85,7 @@ func add(args *skel.CmdArgs) error {
 		if err != nil {
 			return err
 		}
-		result, err := plugins(args).AddNetworkList(context.Background(), list, &a.Runtime)
+		result, err := plugins(args).AddNetworkList(ctx, list, &a.Runtime)
 		if err != nil {
 			return err
 		}
@@ -89,7 +94,7 @@ func add(args *skel.CmdArgs) error {
 	return types.PrintResult(results[0], c.CNIVersion)
 }
 
-func del(args *skel.CmdArgs) error {
+func del(ctx context.Context, args *skel.CmdArgs) error {
 	file := filepath.Join(stateDir, args.ContainerID)
 	record, err := os.ReadFile(file)
 	if errors.Is(err, fs.ErrNotExist) {
@@ -108,7 +113,7 @@ func del(args *skel.CmdArgs) error {
 		a.Runtime.NetNS = args.Netns
 		list, err := a.list()
 		if err == nil {
-			err = plugins(args).DelNetworkList(context.Background(), list, &a.Runtime)
+			err = plugins(args).DelNetworkList(ctx, list, &a.Runtime)
 		}
 		errs = append(errs, err)
 	}
