@@ -80,7 +80,7 @@ func TestProjects(t *testing.T) {
 		"extension":   {"Dockerfile", name + ".yaml", name + "-cilium.yaml", "bpf/ports.c", "ports_sums.go", "rollout.sh"},
 
 		"secondary-network": {
-			"Dockerfile", name + ".yaml", "uninstall.yaml", "two-tenants.yaml", "plugin/plugin_linux_test.go",
+			"Dockerfile", name + ".yaml", "uninstall.yaml", "two-tenants.yaml", "internal/plugin/plugin_linux_test.go",
 			"cmd/" + name + "-plugins/main.go",
 		},
 	} {

@@ -195,12 +195,12 @@ func (p *project) copyExample(example, dir string) error {
 		if file == "example_test.go" {
 			return nil // its expected output pins what the author is about to change
 		}
-		if strings.HasSuffix(file, "_test.go") && internalImport.Match(content) {
-			return nil // another module cannot import internal packages
-		}
 
 		if path.Ext(file) != ".o" {
 			content = []byte(names.Replace(string(content)))
+		}
+		if strings.HasSuffix(file, "_test.go") && internalImport.Match(content) {
+			return nil // another module cannot import cnikit's internal packages
 		}
 		if path.Ext(file) == ".go" { // the order of imports and the alignment depend on the names
 			if content, err = format.Source(content); err != nil {

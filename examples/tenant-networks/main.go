@@ -15,7 +15,7 @@ import (
 
 	"github.com/cnikit/cnikit/cni"
 	"github.com/cnikit/cnikit/cni/remote/server"
-	"github.com/cnikit/cnikit/examples/tenant-networks/plugin"
+	"github.com/cnikit/cnikit/examples/tenant-networks/internal/plugin"
 	"github.com/cnikit/cnikit/overlay/agent"
 	"github.com/cnikit/cnikit/overlay/agent/kube"
 	"github.com/cnikit/cnikit/overlay/agent/prometheus"

@@ -12,7 +12,7 @@ import (
 
 	"github.com/cnikit/cnikit/cni"
 	"github.com/cnikit/cnikit/cni/cnitest"
-	"github.com/cnikit/cnikit/examples/tenant-networks/plugin"
+	"github.com/cnikit/cnikit/examples/tenant-networks/internal/plugin"
 	"github.com/cnikit/cnikit/overlay/agent/kube"
 	"github.com/cnikit/cnikit/overlay/agent/segments"
 	kubetest "github.com/cnikit/cnikit/overlay/overlaytest/kube"

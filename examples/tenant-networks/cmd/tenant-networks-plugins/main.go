@@ -4,7 +4,7 @@ package main
 
 import (
 	"github.com/cnikit/cnikit/cni"
-	"github.com/cnikit/cnikit/examples/tenant-networks/plugin"
+	"github.com/cnikit/cnikit/examples/tenant-networks/internal/plugin"
 )
 
 func main() { cni.Main(plugin.New().Handler()) }
