@@ -303,6 +303,7 @@ func TestASecondaryAgentOnlyGuardsItsBackend(t *testing.T) {
 
 // A tenant may give its network the name of the pod network.
 func TestGCOfASecondaryAgentDeletesOnlyItsOwnAttachments(t *testing.T) {
+	testenv.RealRoot(t) // For a plugin that it doesn't know, gc must see into every pod, or it keeps the attachment.
 	t.Parallel()
 	h := newGCHost(t)
 	h.addLibcniPod(t, "cnikit", "live")
