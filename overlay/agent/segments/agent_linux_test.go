@@ -41,7 +41,7 @@ func TestMain(m *testing.M) {
 // program returns an agent that reads its segments from a file. A primary one also has the VXLAN backend.
 func program(file string, primary bool) agent.Config {
 	set := New(Options{})
-	load := func(context.Context) error {
+	load := func() error {
 		var all declared
 		content, err := os.ReadFile(file)
 		if err == nil {
@@ -53,7 +53,8 @@ func program(file string, primary bool) agent.Config {
 		return err
 	}
 	source := agent.Feature{Name: "source", Start: func(*agent.Node) (agent.Hooks, error) {
-		return agent.Hooks{Run: load, Plan: load, Files: map[string]func(){file: func() { _ = load(context.TODO()) }}}, nil
+		start := func(context.Context) error { return load() }
+		return agent.Hooks{Run: start, Plan: start, Files: map[string]func(){file: func() { _ = load() }}}, nil
 	}}
 
 	c := agent.Config{Program: network, Network: network, Secondary: !primary}
