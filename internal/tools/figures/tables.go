@@ -196,7 +196,8 @@ func hooks(r *results) []row {
 
 // segments returns the table of what it costs to create, change and delete layer 2 segments on 100 nodes.
 func segments(r *results) []row {
-	m, few, many := r.of("BesideIP"), r.of("OneChange/10"), r.of("OneChange/1000")
+	m := r.of("BesideIP")
+	few, many := r.of("OneChange/10"), r.of("OneChange/1000")
 	compare := func(text string, ours, theirs float64) row { return row{text, ours, theirs, ours / theirs} }
 	return []row{
 		{"on 100 nodes", "cnikit", "the other side", "ratio"},
