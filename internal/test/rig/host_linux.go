@@ -17,6 +17,7 @@ import (
 	"github.com/cnikit/cnikit/internal/inet"
 	"github.com/cnikit/cnikit/internal/kernel/netns"
 	"github.com/cnikit/cnikit/internal/kernel/nl"
+	"github.com/cnikit/cnikit/internal/segment"
 	"github.com/cnikit/cnikit/internal/test/testenv"
 )
 
@@ -320,4 +321,24 @@ func HasKernelMAC(t testing.TB, do func(func() error) error, link string) bool {
 	kind, err := os.ReadFile(fmt.Sprintf("/proc/self/fd/%d/class/net/%s/addr_assign_type", mount, link))
 	Must(t, err)
 	return strings.TrimSpace(string(kind)) == random
+}
+
+// Segment adds the bridge of a layer 2 segment whose frames pass the IP hooks, and a pod on it for each address. Such a
+// segment has no rules of its own.
+func (h *Host) Segment(addrs ...string) (pods []*Host) {
+	h.T.Helper()
+	testenv.BridgeNetfilter(h.T)
+	h.Sysctl("net/bridge/bridge-nf-call-iptables", "1")
+	h.Sysctl("net/bridge/bridge-nf-call-ip6tables", "1")
+
+	links := segment.Of("tenants")
+	bridge := links.Bridge(fmt.Sprint(addrs))
+	Must(h.T, h.Conn.SetGroup(h.Bridge(bridge), int(links.Group())))
+
+	for i, addr := range addrs {
+		pod := h.Pod(fmt.Sprint(bridge[len(bridge)-8:], i), bridge, addr)
+		Must(h.T, h.Conn.SetGroup(pod.Port, int(links.Group())))
+		pods = append(pods, pod)
+	}
+	return pods
 }
