@@ -76,8 +76,10 @@ func (s *Set) start(n *agent.Node) (agent.Hooks, error) {
 		},
 		OnChange: func(change overlay.Change) {
 			self := n.Self()
-			if self == nil || !self.Equal(last) || rules.ChangePeers(change) != nil {
-				n.Warn("rules", rules.SetTopology(n.Topology()))
+			if self != nil && self.Equal(last) {
+				rules.ChangePeers(change)
+			} else {
+				rules.SetTopology(n.Topology())
 			}
 			if self != nil {
 				last = *self

@@ -161,7 +161,7 @@ func (n *node) change(c overlay.Change) {
 	}
 	n.peers = append(slices.DeleteFunc(slices.Clone(n.peers), changed), c.Added...)
 
-	require.NoError(n.T, n.rules.SetTopology(overlay.Topology{Self: &n.self, Peers: n.peers}))
+	n.rules.SetTopology(overlay.Topology{Self: &n.self, Peers: n.peers})
 	n.set.changeNodes(&n.self, c)
 }
 

@@ -199,7 +199,7 @@ func TestAKernelThatLacksAModuleIsAFinding(t *testing.T) {
 	rules, err := segmentrules.New(segmentrules.Config{Network: network, Port: port, NetNS: rig.NewHost(t).Path()})
 	require.NoError(t, err)
 	self := overlay.Peer{Name: "node", Underlay: netip.MustParseAddr(underlayIP(ipv4, 1))}
-	require.NoError(t, rules.SetTopology(overlay.Topology{Self: &self}))
+	rules.SetTopology(overlay.Topology{Self: &self})
 	engine, _ := rig.Start(t, reconcile.Options{Targets: rules.Targets()}, rules.Watch)
 
 	var finding reconcile.Finding

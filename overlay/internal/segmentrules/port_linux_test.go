@@ -148,7 +148,7 @@ func TestFragmentsDoNotPassTheGuard(t *testing.T) {
 		s.closes(map[string]probe{"to its node": fragments(s.a), "to another node": fragments(s.b)})
 
 		asNode := overlay.Peer{Name: "pod", Underlay: netip.MustParseAddr(podIP(family, 1, 2))}
-		require.NoError(t, s.b.rules.ChangePeers(overlay.Change{Added: []overlay.Peer{asNode}}))
+		s.b.rules.ChangePeers(overlay.Change{Added: []overlay.Peer{asNode}})
 		s.b.settle()
 		require.False(t, fragments(s.b)())
 	}
@@ -246,7 +246,7 @@ func TestANodeUsesOnlyItsKnownAddresses(t *testing.T) {
 
 		// The receiver takes the unknown address for a node, so only the sender can drop its datagrams.
 		asNode := overlay.Peer{Name: "unknown", Underlay: netip.MustParseAddr(unknown)}
-		require.NoError(t, b.rules.ChangePeers(overlay.Change{Added: []overlay.Peer{asNode}}))
+		b.rules.ChangePeers(overlay.Change{Added: []overlay.Peer{asNode}})
 		b.settle()
 		require.False(t, sendsFrom(unknown)())
 	}
@@ -261,7 +261,7 @@ func TestTheGuardHoldsTheNodesOfTheLargestCluster(t *testing.T) {
 	for addr := netip.MustParseAddr("172.16.0.1"); len(peers) < 2*5000; addr = addr.Next() {
 		peers = append(peers, overlay.Peer{Name: addr.String(), Underlay: addr})
 	}
-	require.NoError(t, s.a.rules.ChangePeers(overlay.Change{Added: peers}))
+	s.a.rules.ChangePeers(overlay.Change{Added: peers})
 	s.a.settle()
 
 	require.Equal(t, len(peers), strings.Count(s.a.Run("nft list set ip cnikit_segments_"+network+" peers"), "172.16."))
@@ -278,7 +278,7 @@ func TestTheGuardFollowsTheNodes(t *testing.T) {
 	twin := overlay.Peer{Name: "twin", Underlay: netip.MustParseAddr("10.9.9.9"), Public: third.Underlay}
 	sends := injects(s.outside, s.a, underlayIP(ipv4, 1), port)
 	change := func(c overlay.Change) {
-		require.NoError(t, s.a.rules.ChangePeers(c))
+		s.a.rules.ChangePeers(c)
 		s.a.settle()
 	}
 

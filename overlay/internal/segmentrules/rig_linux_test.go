@@ -142,7 +142,7 @@ func (n *node) start(c segmentrules.Config) {
 	n.rules, err = segmentrules.New(c)
 	require.NoError(n.T, err)
 
-	require.NoError(n.T, n.rules.SetTopology(overlay.Topology{Self: &n.peer, Peers: []overlay.Peer{n.other.peer}}))
+	n.rules.SetTopology(overlay.Topology{Self: &n.peer, Peers: []overlay.Peer{n.other.peer}})
 	options := reconcile.Options{Targets: n.rules.Targets(), BackoffMin: 5 * time.Millisecond, HoldFor: time.Millisecond}
 	n.engine, n.stop = rig.Start(n.T, options, n.rules.Watch)
 	n.settle()

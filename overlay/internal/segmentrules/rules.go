@@ -29,7 +29,7 @@ type Config struct {
 	SkipAcceptForward bool
 }
 
-// Rules is an [overlay.IncrementalBackend] without devices. Of the nodes it uses only the addresses. Its methods are
+// Rules keeps the tables and the forward rule of one network. Of the nodes it uses only the addresses. Its methods are
 // safe for concurrent use.
 type Rules struct {
 	config  Config
@@ -42,8 +42,6 @@ type Rules struct {
 	forwarding *hostfirewall.Forwarding
 	inspector  *hostfirewall.Inspector
 }
-
-var _ overlay.IncrementalBackend = (*Rules)(nil)
 
 const tablePrefix = "cnikit_segments_"
 
@@ -81,29 +79,18 @@ func New(c Config) (*Rules, error) {
 	return r, nil
 }
 
-// Name implements [overlay.Backend].
-func (r *Rules) Name() string { return "segment rules" }
-
-// Overhead implements [overlay.Backend]. The rules add nothing to a packet.
-func (r *Rules) Overhead() int { return 0 }
-
-// Describe implements [overlay.Backend]. No segment may be created before the essential targets have converged.
+// Describe returns the findings and obstacles. No segment may be created before the essential targets have converged.
 func (r *Rules) Describe() overlay.Description {
-	return overlay.Description{
-		Packets:   overlay.Packets{Port: r.config.Port},
-		Essential: []reconcile.Target{r.tables},
-		Local:     []reconcile.Target{r.nodes, r.forwarding.Target()},
-		Obstacles: r.obstacles, Findings: r.findings,
-	}
+	return overlay.Description{Essential: []reconcile.Target{r.tables}, Obstacles: r.obstacles, Findings: r.findings}
 }
 
-// Targets implements [overlay.Backend].
+// Targets returns the targets for an engine.
 func (r *Rules) Targets() []reconcile.Target {
 	return []reconcile.Target{r.nodes, r.tables, r.forwarding.Target()}
 }
 
-// SetTopology implements [overlay.Backend]. If the topology lacks this node or its address, the last known one stays.
-func (r *Rules) SetTopology(t overlay.Topology) error {
+// SetTopology sets all nodes. If the topology lacks this node or its address, the last known one stays.
+func (r *Rules) SetTopology(t overlay.Topology) {
 	var self overlay.Peer
 	switch last := r.cluster.Nodes(); {
 	case t.Self != nil && hostnet.CheckAddress(t.Self.Underlay) == nil:
@@ -111,7 +98,7 @@ func (r *Rules) SetTopology(t overlay.Topology) error {
 	case last != nil:
 		self = last.Self
 	default:
-		return nil
+		return
 	}
 
 	r.cluster.Replace(self, withOnlyAddresses(t.Peers...))
@@ -123,17 +110,10 @@ func (r *Rules) SetTopology(t overlay.Topology) error {
 		want[f] = r.desired()
 	}
 	r.tables.Replace(want)
-	return nil
 }
 
-// AcceptsChanges implements [overlay.IncrementalBackend].
-func (r *Rules) AcceptsChanges(of overlay.Backend) bool { return of == overlay.Backend(r) }
-
-// ChangePeers implements [overlay.IncrementalBackend].
-func (r *Rules) ChangePeers(c overlay.Change) error {
-	if !r.nodes.Synced() {
-		return errors.New("change peers: the segment rules need a whole topology; call SetTopology")
-	}
+// ChangePeers applies a change of the other nodes. Call it only after SetTopology has received this node.
+func (r *Rules) ChangePeers(c overlay.Change) {
 	r.cluster.Change(overlay.Change{Removed: withOnlyAddresses(c.Removed...), Added: withOnlyAddresses(c.Added...)})
 
 	var removed []netip.Addr
@@ -143,7 +123,6 @@ func (r *Rules) ChangePeers(c overlay.Change) error {
 		}
 	}
 	r.nodes.Amend(addressesOf(c.Added), removed)
-	return nil
 }
 
 // withOnlyAddresses returns the nodes without their Pod CIDRs, paths and tunnels, which belong to the primary network.
@@ -175,7 +154,7 @@ func (r *Rules) desired() tableState {
 	return tableState{own: slices.DeleteFunc(own, func(a netip.Addr) bool { return !a.IsValid() })}
 }
 
-// Watch implements [overlay.Backend].
+// Watch triggers the targets after another program has changed the rules, until ctx ends.
 func (r *Rules) Watch(ctx context.Context, trigger func(...reconcile.Target)) error {
 	loops := []func(context.Context) error{
 		func(ctx context.Context) error { return r.pollFindings(ctx, trigger) },
@@ -191,7 +170,7 @@ func (r *Rules) Watch(ctx context.Context, trigger func(...reconcile.Target)) er
 	return wait.Together(ctx, loops...)
 }
 
-// Cleanup implements [overlay.Backend]. Call it only after the segments are gone, because it opens them.
+// Cleanup removes all rules. Call it only after the segments are gone, because it opens them.
 func (r *Rules) Cleanup(ctx context.Context) error {
 	errs := []error{r.forwarding.Remove(ctx)}
 	for _, keeper := range r.keepers {
