@@ -14,6 +14,7 @@ import (
 	"github.com/cnikit/cnikit/internal/segment"
 	"github.com/cnikit/cnikit/internal/wait"
 	"github.com/cnikit/cnikit/overlay"
+	"github.com/cnikit/cnikit/overlay/internal/batch"
 	"github.com/cnikit/cnikit/overlay/internal/hostfirewall"
 	"github.com/cnikit/cnikit/overlay/internal/hostnet"
 	"github.com/cnikit/cnikit/reconcile"
@@ -69,9 +70,9 @@ func New(c Config) (*Rules, error) {
 		},
 	})
 
-	nodes := nodeStore{r}
-	r.nodes = reconcile.NewTable("segment nodes", nodes, reconcile.TableOptions[netip.Addr, struct{}]{
-		Batch: nodes.write, DeleteFloor: -1, Format: func(a netip.Addr, _ struct{}) string { return a.String() },
+	nodes := batch.Store[netip.Addr, struct{}]{Read: r.readNodes, Write: r.writeNodes}
+	r.nodes = batch.Table("segment nodes", nodes, reconcile.TableOptions[netip.Addr, struct{}]{
+		DeleteFloor: -1, Format: func(a netip.Addr, _ struct{}) string { return a.String() },
 	})
 	r.tables = reconcile.NewTable("segment rules", tableStore{r}, reconcile.TableOptions[family, tableState]{
 		After: []reconcile.Target{r.nodes}, Unaffected: true, Format: r.formatTable,

@@ -95,12 +95,9 @@ func (s tableStore) Delete(_ context.Context, f family, _ tableState) error {
 	return s.keepers[f].Do((*nft.Conn).Remove)
 }
 
-// nodeStore is the store of the other nodes' addresses in the sets of the ip and ip6 tables.
-type nodeStore struct{ *Rules }
-
-// Observe implements [reconcile.Store].
-func (s nodeStore) Observe(context.Context) (map[netip.Addr]struct{}, error) {
-	all, err := s.addressesIn(nodesSet)
+// readNodes returns the other nodes' addresses in the sets of the ip and ip6 tables.
+func (r *Rules) readNodes(context.Context) (map[netip.Addr]struct{}, error) {
+	all, err := r.addressesIn(nodesSet)
 	seen := make(map[netip.Addr]struct{}, len(all))
 	for _, a := range all {
 		seen[a] = struct{}{}
@@ -125,28 +122,16 @@ func (r *Rules) addressesIn(set string) (all []netip.Addr, _ error) {
 	return all, nil
 }
 
-func (s nodeStore) write(_ context.Context, writes []reconcile.Write[netip.Addr, struct{}]) error {
+func (r *Rules) writeNodes(_ context.Context, writes []reconcile.Write[netip.Addr, struct{}]) error {
+	remove := writes[0].Op == reconcile.Remove
 	all := make([]netip.Addr, len(writes))
 	for i, w := range writes {
 		all[i] = w.Key
 	}
-	return s.change(all, writes[0].Op == reconcile.Remove)
-}
 
-func (s nodeStore) change(all []netip.Addr, remove bool) error {
 	var errs []error
 	for _, f := range ipFamilies() {
-		errs = append(errs, s.keepers[f].Do(func(conn *nft.Conn) error { return changeNodes(conn, f.only(all), remove) }))
+		errs = append(errs, r.keepers[f].Do(func(conn *nft.Conn) error { return changeNodes(conn, f.only(all), remove) }))
 	}
 	return errors.Join(errs...)
-}
-
-// Apply implements [reconcile.Store].
-func (s nodeStore) Apply(_ context.Context, a netip.Addr, _ struct{}, _ *struct{}) error {
-	return s.change([]netip.Addr{a}, false)
-}
-
-// Delete implements [reconcile.Store].
-func (s nodeStore) Delete(_ context.Context, a netip.Addr, _ struct{}) error {
-	return s.change([]netip.Addr{a}, true)
 }
