@@ -63,6 +63,15 @@ func (l Links) Group() uint32 {
 	return firstGroup + uint32(number)
 }
 
+// Groups returns the link groups of all networks' segments: those that equal first in the bits of mask.
+func Groups() (first, mask uint32) { return firstGroup, 1<<32 - 1<<(5*networkLength) }
+
+// IsGroup reports whether a link group marks the links of segments, in any network.
+func IsGroup(group uint32) bool {
+	first, mask := Groups()
+	return group&mask == first
+}
+
 // IsBridge reports whether the link with this name and group is the bridge of a segment, in any network.
 func IsBridge(name string, group uint32) bool {
 	rest, ok := strings.CutPrefix(name, bridgeKind)
