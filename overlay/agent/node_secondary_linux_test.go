@@ -303,7 +303,8 @@ func TestASecondaryAgentOnlyGuardsItsBackend(t *testing.T) {
 
 // A tenant may give its network the name of the pod network.
 func TestGCOfASecondaryAgentDeletesOnlyItsOwnAttachments(t *testing.T) {
-	testenv.RealRoot(t) // For a plugin that it doesn't know, gc must see into every pod, or it keeps the attachment.
+	// For a plugin that it doesn't know, gc must enter every network namespace, including the machine's own.
+	testenv.RealRoot(t)
 	t.Parallel()
 	h := newGCHost(t)
 	h.addLibcniPod(t, "cnikit", "live")
