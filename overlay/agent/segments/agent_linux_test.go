@@ -83,15 +83,19 @@ func newProcess(n *node, primary bool) *process {
 		}
 	})
 
+	p.writeTopology(n.peers...)
+	return p
+}
+
+func (p *process) writeTopology(peers ...overlay.Peer) {
 	var nodes []map[string]any
-	for _, peer := range append([]overlay.Peer{n.self}, n.peers...) {
+	for _, peer := range append([]overlay.Peer{p.self}, peers...) {
 		nodes = append(nodes, map[string]any{
 			"name": peer.Name, "uid": peer.Name, "addresses": []any{peer.Underlay},
 			"podCIDRs": []string{fmt.Sprintf("10.1.%d.0/24", peer.Underlay.As4()[3])},
 		})
 	}
 	p.write("topology.json", map[string]any{"version": 1, "nodes": nodes})
-	return p
 }
 
 func (p *process) path(name string) string { return filepath.Join(p.files.Dir, name) }
@@ -112,6 +116,7 @@ func (p *process) prepare(name string, flags ...string) *cnitest.Cmd {
 	}
 	if name != "status" && name != "uninstall" {
 		flags = append(flags, "-node", p.self.Name, "-topology", p.path("topology.json"), "-resync=-1s")
+		flags = append(flags, "-hold-deletes=100ms")
 	}
 	if name != "status" && p.primary {
 		flags = append(flags, "-conf-dir", p.path("conf"))
@@ -205,6 +210,30 @@ func TestASecondaryAgentFromPlanToUninstall(t *testing.T) {
 		return err
 	})
 	assert.Contains(t, a.command(2, "check"), codes.PortTaken)
+}
+
+func TestARunningAgentFollowsANodeThatJoinsAndLeaves(t *testing.T) {
+	t.Parallel()
+	nodes := newSite(t, 2, "192.0.2.").nodes
+	a, b := newProcess(nodes[0], false), newProcess(nodes[1], false)
+	a.writeTopology()
+	for _, p := range []*process{a, b} {
+		p.write("segments.json", declared{"blue": {VNI: 100}})
+		p.launch()
+		p.awaitReport(hasSegments)
+	}
+	client := a.pod("blue", 1)
+	b.pod("blue", 2)
+
+	// The rules must admit the node, and the flood list must have it.
+	a.writeTopology(b.self)
+	client.Reach(podIPv4(2))
+
+	a.writeTopology()
+	a.await("the node is forgotten", func() bool {
+		state := a.Run("nft list set ip cnikit_segments_"+network+" peers") + a.Run("bridge fdb show")
+		return !strings.Contains(state, b.self.Underlay.String())
+	})
 }
 
 func TestCheckNamesAFeatureThatCannotReadItsSource(t *testing.T) {
