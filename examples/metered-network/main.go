@@ -23,7 +23,10 @@ import (
 //go:embed bpf/meter.o
 var object []byte
 
-const name = "metered"
+const (
+	name   = "metered"
+	prefix = "example.com" // for its Node annotations and its Pod condition
+)
 
 func main() {
 	code, err := ebpf.LoadCollectionSpecFromReader(bytes.NewReader(object))
@@ -49,7 +52,7 @@ func main() {
 		Config:       retriesConfig{Retries: 6},
 	}
 
-	cluster := &kube.Cluster{AnnotationPrefix: "example.com", AgentSelector: "app.kubernetes.io/name=" + name}
+	cluster := &kube.Cluster{AnnotationPrefix: prefix, AgentSelector: "app.kubernetes.io/name=" + name}
 	agent.Main(agent.Config{
 		Program:        name,
 		Network:        name,

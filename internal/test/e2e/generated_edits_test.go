@@ -213,6 +213,7 @@ func TestGeneratedNetworkTakesAProduct(t *testing.T) {
 		`+steps)
 	author.dir = filepath.Join(dir, "project")
 
+	author.edit(t, "metered.yaml", find(t, "replace `(.*?)` with", guide), find(t, "` with `(.*?)` there", guide))
 	author.edit(t, "metered.yaml", "- NET_RAW", "- SYS_ADMIN\n                - NET_RAW")
 	author.edit(t, "metered.yaml", "args: [run, ", "args: [run, -extension-link, ")
 	out, err := author.execute(t, "go test -failfast .")
