@@ -33,6 +33,8 @@ RUN ln -s cnikit-bridge /out/cnikit-ipam
 RUN ln -s cnikit-bridge /out/cnikit-loopback
 RUN ln -s cnikit-bridge /out/cnikit-notices
 RUN ln -s cnikit-bridge /out/cnikit-portmap
+RUN ln -s cnikit-bridge /out/cnikit-portmap-bridge
+RUN ln -s cnikit-bridge /out/cnikit-portmap-ptp
 RUN ln -s cnikit-bridge /out/cnikit-ptp
 
 # The image has only two static programs and their licenses, without a shell, libraries or files of a distribution.

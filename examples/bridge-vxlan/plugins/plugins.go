@@ -92,6 +92,8 @@ func Main() {
 	runtime.GOMAXPROCS(1) // the steps are sequential, and further threads only cost wake-ups
 
 	all := All()
+	all["cnikit-portmap-bridge"] = cni.Chain(all["cnikit-bridge"], all["cnikit-portmap"])
+	all["cnikit-portmap-ptp"] = cni.Chain(all["cnikit-ptp"], all["cnikit-portmap"])
 	for name, ours := range map[string]string{
 		"bridge": "cnikit-bridge", "ptp": "cnikit-ptp", "host-local": "cnikit-ipam", "portmap": "cnikit-portmap",
 		"loopback": "cnikit-loopback", "bandwidth": "cnikit-bandwidth",

@@ -40,7 +40,8 @@ const (
 
 // IsStandard reports whether a type is that of a plugin of the reference network.
 func IsStandard(kind string) bool {
-	return slices.Contains([]string{BridgeType, PTPType, plugin.Type, portmapType, bandwidthType, NoticesType}, kind)
+	main := partsOf(kind)[0]
+	return slices.Contains([]string{BridgeType, PTPType, plugin.Type, portmapType, bandwidthType, NoticesType}, main)
 }
 
 // Settings describe the conflist and the executables. Call [Settings.Load] before other methods.
@@ -158,6 +159,9 @@ func (s *Settings) Load(ctx context.Context, log *slog.Logger) {
 
 	// These and ptp also serve the pods of an earlier or a later conflist.
 	usual := []string{s.typeOf(BridgeType), plugin.Type, s.typeOf(portmapType)}
+	if s.Program == referenceAgent {
+		usual = append(usual, portmapBridgeType, portmapPTPType)
+	}
 	candidates := slices.Concat(usual, s.types, []string{s.typeOf(PTPType)}, slices.Sorted(maps.Keys(s.Builtin)))
 	for _, name := range candidates {
 		wanted := slices.Contains(required, name) || host.IsExecutable(s.source(name))
@@ -190,8 +194,11 @@ func (s Settings) typeOf(ours string) string {
 	return ours
 }
 
-// Is reports whether a type names one of our plugins, by our name or by the program's.
-func (s Settings) Is(kind, ours string) bool { return kind == ours || kind == s.typeOf(ours) }
+// Is reports whether a type runs one of our plugins, by our name or by the program's, alone or combined.
+func (s Settings) Is(kind, ours string) bool {
+	parts := partsOf(kind)
+	return slices.Contains(parts, ours) || slices.Contains(parts, s.typeOf(ours))
+}
 
 // IsBridgeOrPTP reports whether a type names one of our two plugins that create a pod's interface.
 func (s Settings) IsBridgeOrPTP(kind string) bool {

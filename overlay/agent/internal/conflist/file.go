@@ -97,8 +97,11 @@ func (k Keys) Routes() bool { return strings.HasSuffix(k.Type, "ptp") }
 // Tracked reports whether the node's conntrack sees the packets of a bridge or ptp plugin's pods.
 func (k Keys) Tracked() bool { return k.Routes() || k.IsGateway || k.IsDefaultGateway || k.IPMasq }
 
-// Ours reports whether the plugin is cnikit-bridge or cnikit-ptp.
-func (k Keys) Ours() bool { return k.Type == BridgeType || k.Type == PTPType }
+// Ours reports whether the plugin is cnikit-bridge or cnikit-ptp, alone or combined.
+func (k Keys) Ours() bool {
+	main := partsOf(k.Type)[0]
+	return main == BridgeType || main == PTPType
+}
 
 // KeysOf returns the plugins of a conflist, or the only plugin of a configuration.
 func KeysOf(text []byte) []Keys {

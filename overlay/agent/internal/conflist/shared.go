@@ -214,6 +214,8 @@ func (s Settings) finish(ctx context.Context, versions *install.Versions, render
 		rendered = withKey(rendered, templateKey, types)
 	}
 
+	rendered = s.combine(rendered)
+
 	foreign, _ := s.foreignPlugins(rendered) // the findings have the invalid drop-ins
 	agreed, err := s.commonVersions(ctx, versions, withForeign(rendered, foreign))
 	if len(foreign) > 0 {
