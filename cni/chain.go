@@ -9,6 +9,7 @@ import (
 	"slices"
 	"strings"
 
+	"github.com/cnikit/cnikit/internal/document"
 	"github.com/cnikit/cnikit/internal/ordered"
 )
 
@@ -43,7 +44,7 @@ func Chain(handlers ...Handler) Handler { return chained(slices.Clone(handlers))
 type chained []Handler
 
 func (c chained) Handle(ctx context.Context, inv Invocation) ([]byte, error) {
-	out, err := c.serve(ctx, inv)
+	out, err := c.serve(document.WithMemo(ctx), inv)
 	if err != nil {
 		return nil, AsError(maskNotFound(err)).report(peekVersion(inv.Config, newestVersion()))
 	}
@@ -68,14 +69,14 @@ func (c chained) serve(ctx context.Context, inv Invocation) ([]byte, error) {
 		return c.version(ctx, inv)
 	}
 
-	e, err := readEnvelope(inv)
+	e, err := readEnvelope(document.MemoOf(ctx), inv)
 	if err != nil { // each handler would report it
 		return nil, err
 	}
 
 	switch inv.Command {
 	case CommandAdd:
-		return c.add(ctx, inv, e.version)
+		return c.add(ctx, inv, e)
 	case CommandDel:
 		return nil, c.callAll(ctx, inv, slices.Backward(c))
 	case CommandCheck:
@@ -145,23 +146,18 @@ func (c chained) callAll(ctx context.Context, inv Invocation, handlers iter.Seq2
 }
 
 // add gives each handler the result of the one before as its prevResult. If one fails, add rolls the chain back.
-func (c chained) add(ctx context.Context, inv Invocation, version string) ([]byte, error) {
-	config, err := readObject(inv.Config)
-	if err != nil {
-		return nil, err
-	}
-
+func (c chained) add(ctx context.Context, inv Invocation, e envelope) ([]byte, error) {
 	var result json.RawMessage // from the last handler that succeeded
 	request := func() Invocation {
 		inv := inv
 		if result != nil {
-			inv.Config = config.With("prevResult", result).Encode()
+			inv.Config = document.MemoOf(ctx).Encode(e.members.With("prevResult", result))
 		}
 		return inv
 	}
 
 	for i, h := range c {
-		out, refused, err := attach(ctx, h, request(), version)
+		out, refused, err := attach(ctx, h, request(), e.version)
 		if err == nil {
 			result = out
 			continue
@@ -182,7 +178,7 @@ func (c chained) add(ctx context.Context, inv Invocation, version string) ([]byt
 func attach(ctx context.Context, h Handler, inv Invocation, version string) (out []byte, refused bool, err error) {
 	out, refused, err = callHandler(ctx, h, inv)
 	if err == nil {
-		out, err = convertResult(out, version)
+		out, err = convertResult(document.MemoOf(ctx), out, version)
 	}
 	if err == nil && ctx.Err() != nil {
 		err = Errorf(CodeTryAgain, "ADD was canceled before it was done: %w", context.Cause(ctx))
@@ -231,16 +227,16 @@ func callHandler(ctx context.Context, h Handler, inv Invocation) (out []byte, re
 
 // convertResult converts a result document to the given version. It keeps the original text
 // if the document already has that version.
-func convertResult(out []byte, version string) ([]byte, error) {
-	result, err := ParseResult(out, version)
+func convertResult(memo *document.Memo, out []byte, version string) ([]byte, error) {
+	result, err := takeOver(memo, out, version)
 	if err != nil {
 		return nil, Errorf(CodeDecode, "read the result of an ADD: %w", err)
 	}
 	if result.CNIVersion != version {
-		return result.Encode(version)
+		return handOver(memo, result, version)
 	}
 
-	d, err := readObject(out)
+	d, err := readObject(memo, out)
 	if err != nil {
 		return nil, err
 	}

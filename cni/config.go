@@ -2,6 +2,7 @@ package cni
 
 import (
 	"bytes"
+	"cmp"
 	"encoding"
 	"encoding/json"
 	"errors"
@@ -14,6 +15,7 @@ import (
 	"strconv"
 	"strings"
 	"time"
+	"unicode/utf8"
 
 	"github.com/containernetworking/cni/pkg/types"
 
@@ -43,15 +45,43 @@ type Attachment struct {
 	IfName      string `json:"ifname"`
 }
 
+// uniqueKeys is what a request remembers of a value in which no key is repeated.
+type uniqueKeys struct{}
+
+// checkUniqueKeys refuses a configuration in which an object has a key twice, because JSON parsers disagree on which
+// value counts. prevResult is exempt: another plugin has written it, and the operator cannot correct it.
+func checkUniqueKeys(memo *document.Memo, config ordered.Object) error {
+	refuse := func(path string, value json.RawMessage) error {
+		return invalidConfig(&FieldError{
+			Key: path, Value: value, Reason: "the key is given twice", Fix: "keep one of the two",
+		})
+	}
+
+	config = config.Without("prevResult")
+	if m, found := config.Repeated(); found {
+		return refuse(document.Short(m.Key), m.Value)
+	}
+
+	for _, m := range config {
+		if kind := document.Kind(m.Value); kind != document.Object && kind != document.List {
+			continue
+		}
+		if _, checked := document.Recall[uniqueKeys](memo, m.Value); checked {
+			continue
+		}
+
+		if path, value, found := document.Repeated(memberOf(m.Key, m.Value)); found {
+			return refuse(path, value)
+		}
+		memo.Remember(m.Value, uniqueKeys{})
+	}
+	return nil
+}
+
 // decodeConfig decodes a configuration, which is an object, into the plugin's type
 // and validates it. An error names key, value and reason.
 func decodeConfig[C any](data []byte) (C, error) {
 	var c C
-	if path, value, found := document.Repeated(data); found && !strings.HasPrefix(path, "prevResult") {
-		return c, invalidConfig(&FieldError{
-			Key: path, Value: value, Reason: "the key is given twice", Fix: "keep one of the two",
-		})
-	}
 	if err := json.Unmarshal(data, &c); err != nil {
 		return c, Errorf(CodeInvalidConfig, "invalid configuration: %w", findFault[C](data, err))
 	}
@@ -119,6 +149,7 @@ func memberOf(key string, value json.RawMessage) []byte {
 
 // envelope has the keys of a request configuration that the specification defines.
 type envelope struct {
+	members      ordered.Object // the whole configuration
 	version      string
 	network      string
 	typ          string
@@ -128,17 +159,16 @@ type envelope struct {
 }
 
 // readEnvelope decodes and validates the standard keys, independently of the plugin's own configuration type.
-func readEnvelope(inv Invocation) (envelope, error) {
-	_, err := document.Parse(inv.Config)
-	var f *fields
-	if err == nil {
-		f, err = readFields("", inv.Config)
-	}
-	if err != nil {
-		return envelope{}, Errorf(CodeDecode, "read configuration from standard input: %w", err)
+func readEnvelope(memo *document.Memo, inv Invocation) (envelope, error) {
+	members, err := readObject(memo, inv.Config)
+	if err != nil || !utf8.Valid(inv.Config) {
+		_, located := document.Parse(inv.Config) // has the line and the column
+		return envelope{}, Errorf(CodeDecode, "read configuration from standard input: %w", cmp.Or(located, err))
 	}
 
+	f := &fields{members: members.Map()}
 	e := envelope{
+		members:    members,
 		version:    orOldest(f.text("cniVersion")),
 		network:    f.text("name"),
 		typ:        f.text("type"),
@@ -222,12 +252,12 @@ func peekNetwork(config []byte) string {
 
 // readPrevResult parses the prevResult of a request in its own version. A malformed
 // prevResult is an error for ADD and CHECK; the other commands ignore it.
-func (e envelope) readPrevResult(inv Invocation, log *slog.Logger) (*Result, error) {
+func (e envelope) readPrevResult(memo *document.Memo, inv Invocation, log *slog.Logger) (*Result, error) {
 	if e.prevResult == nil {
 		return nil, nil
 	}
 
-	r, err := ParseResult(e.prevResult, e.version)
+	r, err := takeOver(memo, e.prevResult, e.version)
 	if err == nil {
 		return r, nil
 	}

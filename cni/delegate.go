@@ -6,6 +6,7 @@ import (
 	"fmt"
 	"slices"
 
+	"github.com/cnikit/cnikit/internal/document"
 	"github.com/cnikit/cnikit/internal/foreign"
 	"github.com/cnikit/cnikit/internal/names"
 	"github.com/cnikit/cnikit/internal/ordered"
@@ -31,8 +32,9 @@ type Delegate struct {
 	config   ordered.Object // nil: the request's configuration
 	options  DelegateOptions
 	inv      Invocation
-	prev     *Result      // of the request
-	valid    []Attachment // of the request
+	memo     *document.Memo // of the request
+	prev     *Result        // of the request
+	valid    []Attachment   // of the request
 	executor Executor
 	undo     func(what string, fn func(context.Context) error)
 	err      error // the first invalid option
@@ -107,7 +109,7 @@ func (d *Delegate) add(ctx context.Context) (*Result, error) {
 		return nil, err
 	}
 
-	result, err := ParseResult(out, d.version)
+	result, err := takeOver(d.memo, out, d.version)
 	if err != nil {
 		return nil, Errorf(CodeDecode, "plugin %q %s: %w", d.plugin, CommandAdd, err)
 	}

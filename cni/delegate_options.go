@@ -47,7 +47,8 @@ type DelegateOptions struct {
 func (r *Request[C]) DelegateWith(plugin string, o DelegateOptions) *Delegate {
 	d := &Delegate{
 		plugin: plugin, network: r.Network, ifName: r.IfName, version: r.CNIVersion, options: o,
-		inv: r.inv, prev: r.PrevResult, valid: r.Valid, executor: r.delegates, undo: r.Undo, netnsForDel: r.netnsForDel,
+		inv: r.inv, memo: r.memo, prev: r.PrevResult, valid: r.Valid,
+		executor: r.delegates, undo: r.Undo, netnsForDel: r.netnsForDel,
 	}
 	if d.executor == nil {
 		d.executor = Exec{}
@@ -92,7 +93,7 @@ func replaceEnv(env, more []string) []string {
 
 // configure applies the delegate's own configuration.
 func (d *Delegate) configure(request []byte) {
-	config, err := readObject(d.options.Config)
+	config, err := readObject(d.memo, d.options.Config)
 	if err != nil {
 		d.rejectOption("Config", d.options.Config, "is not a JSON object")
 		return
@@ -109,7 +110,8 @@ func (d *Delegate) configure(request []byte) {
 	config = config.Without("runtimeConfig").With("name", ordered.Quote(d.network))
 
 	if runtimeArgs == nil {
-		runtimeArgs = runtimeConfig(config.Get("capabilities"), request)
+		outer, _ := d.memo.Parse(request) // the handler has already parsed it
+		runtimeArgs = runtimeConfig(config.Get("capabilities"), outer)
 	}
 	if runtimeArgs != nil {
 		config = config.With("runtimeConfig", runtimeArgs)
@@ -135,12 +137,11 @@ func ownVersion(config ordered.Object) string {
 
 // runtimeConfig selects the declared capabilities from the request's runtimeConfig. It
 // returns nil if the request has none of them.
-func runtimeConfig(capabilities json.RawMessage, request []byte) json.RawMessage {
+func runtimeConfig(capabilities json.RawMessage, request ordered.Object) json.RawMessage {
 	var declared map[string]bool
 	_ = json.Unmarshal(capabilities, &declared) // a bad object counts as empty
 
-	config, _ := ordered.Parse(request) // the handler has already parsed it
-	given, err := ordered.Parse(config.Get("runtimeConfig"))
+	given, err := ordered.Parse(request.Get("runtimeConfig"))
 	if err != nil {
 		return nil
 	}
@@ -219,7 +220,7 @@ func (d *Delegate) request(c delegateCall) ([]byte, error) {
 
 	config := d.config
 	if config == nil {
-		given, err := readObject(d.inv.Config)
+		given, err := readObject(d.memo, d.inv.Config)
 		if err != nil {
 			return nil, Errorf(CodeDecode, "read configuration: %w", err)
 		}
@@ -229,7 +230,7 @@ func (d *Delegate) request(c delegateCall) ([]byte, error) {
 
 	if c.command == CommandGC {
 		list, err := json.Marshal(append([]Attachment{}, c.valid...)) // an empty list must be [], not null
-		return config.With("cni.dev/valid-attachments", list).With("cni.dev/attachments", list).Encode(), err
+		return d.memo.Encode(config.With("cni.dev/valid-attachments", list).With("cni.dev/attachments", list)), err
 	}
 	return d.withPrevResult(config, c)
 }
@@ -242,16 +243,16 @@ func (d *Delegate) withPrevResult(config ordered.Object, c delegateCall) ([]byte
 		prev = d.prev // for ADD, in the version that was negotiated
 	}
 	if prev == nil || perFamily(d.version) || !c.command.attaches() { // before 0.3.0 there was no prevResult
-		return config.Without("prevResult").Encode(), nil
+		return d.memo.Encode(config.Without("prevResult")), nil
 	}
 
 	version := d.version
 	if !slices.Contains(SupportedVersions(), version) { // DEL accepts any version
 		version = newestVersion()
 	}
-	doc, err := prev.Encode(version)
+	doc, err := handOver(d.memo, prev, version)
 	if err != nil {
 		return nil, fmt.Errorf("convert prevResult: %w", err)
 	}
-	return config.With("prevResult", doc).Encode(), nil
+	return d.memo.Encode(config.With("prevResult", doc)), nil
 }

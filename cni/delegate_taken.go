@@ -5,7 +5,6 @@ import (
 	"strings"
 
 	"github.com/cnikit/cnikit/internal/foreign"
-	"github.com/cnikit/cnikit/internal/ordered"
 )
 
 // attachment identifies the delegate's attachment among those of all plugins on the node.
@@ -27,8 +26,8 @@ func (d *Delegate) mayMeetForeignLink() bool {
 
 // isIPAM reports whether the delegate is the IPAM plugin of the request's configuration.
 func (d *Delegate) isIPAM() bool {
-	config, _ := ordered.Parse(d.inv.Config) // the handler has already parsed it
-	ipam, _ := ordered.Parse(config.Fold("ipam").Get("ipam"))
+	config, _ := d.memo.Parse(d.inv.Config) // the handler has already parsed it
+	ipam, _ := d.memo.Parse(config.Fold("ipam").Get("ipam"))
 	return d.config == nil && ipam.Fold("type").Text("type") == d.plugin
 }
 
@@ -48,7 +47,7 @@ func (d *Delegate) findOccupant() (foreign.Link, occupant) {
 	}
 
 	// A plugin that allows its own namespace has asked for delegates to get it too.
-	if kind, _ := inspectNetNS(d.inv.NetNS); kind != netnsOther {
+	if kind, _ := inspectNetNS(d.memo, d.inv.NetNS); kind != netnsOther {
 		return foreign.Link{}, nobody
 	}
 

@@ -11,6 +11,7 @@ import (
 	"strconv"
 	"strings"
 
+	"github.com/cnikit/cnikit/internal/document"
 	"github.com/cnikit/cnikit/internal/ordered"
 )
 
@@ -101,8 +102,8 @@ func (o *object) extra(extra map[string]json.RawMessage, known ...string) {
 }
 
 // readObject reads a configuration or a result without loss.
-func readObject(data []byte) (ordered.Object, error) {
-	o, err := ordered.Parse(data)
+func readObject(memo *document.Memo, data []byte) (ordered.Object, error) {
+	o, err := memo.Parse(data)
 	if err != nil {
 		return nil, fmt.Errorf("the document: is %s, want an object", describeJSON(data))
 	}

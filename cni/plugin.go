@@ -10,6 +10,8 @@ import (
 	"slices"
 	"strings"
 	"time"
+
+	"github.com/cnikit/cnikit/internal/document"
 )
 
 // Plugin is a CNI plugin whose configuration, the JSON object on standard input,
@@ -154,6 +156,7 @@ type Request[C any] struct {
 	Log *slog.Logger
 
 	inv            Invocation
+	memo           *document.Memo // what the handlers of this request have parsed
 	delegates      Executor
 	undo           []undoStep
 	noValidList    bool // a GC without a list of valid attachments

@@ -216,7 +216,7 @@ func (p Process) serve(ctx context.Context, h Handler, inv *Invocation) (doc []b
 	}
 
 	err = recoverPanic(inv.Log, func() (err error) {
-		doc, err = h.Handle(ctx, *inv)
+		doc, err = h.Handle(document.WithMemo(ctx), *inv)
 		return err
 	})
 	if err != nil {

@@ -5,6 +5,8 @@ import (
 	"fmt"
 	"io/fs"
 	"syscall"
+
+	"github.com/cnikit/cnikit/internal/document"
 )
 
 const (
@@ -14,56 +16,74 @@ const (
 	openNSFlag = syscall.O_RDONLY | syscall.O_CLOEXEC
 )
 
-// inspectNetNS returns the kind of path. A file outside nsfs is not opened: the path may
-// be a FIFO or a device.
-func inspectNetNS(path string) (netnsKind, error) {
+// netnsID identifies a network namespace.
+type netnsID struct{ dev, ino uint64 }
+
+func netnsIDOf(st *syscall.Stat_t) netnsID {
+	return netnsID{uint64(st.Dev), st.Ino} //nolint:unconvert // the type depends on the architecture
+}
+
+// inspectNetNS returns the kind of path. A request opens each path once, but compares it with the calling thread every
+// time, because a wrapper may have moved to another namespace.
+func inspectNetNS(memo *document.Memo, path string) (netnsKind, error) {
+	id, ok := document.Recall[netnsID](memo, []byte(path))
+	if !ok {
+		var err error
+		switch id, err = identifyNetNS(path); {
+		case errors.Is(err, fs.ErrNotExist), errors.Is(err, syscall.ENOTDIR), errors.Is(err, syscall.ENAMETOOLONG):
+			return netnsAbsent, nil
+		case errors.Is(err, errNoNetNS):
+			return netnsNone, nil
+		case err != nil:
+			return 0, err
+		}
+		memo.Remember([]byte(path), id)
+	}
+
+	var own syscall.Stat_t
+	if err := syscall.Stat(ownNetNS, &own); err != nil {
+		return 0, fmt.Errorf("stat %s: %w", ownNetNS, err)
+	}
+	if id == netnsIDOf(&own) {
+		return netnsOwn, nil
+	}
+	return netnsOther, nil
+}
+
+var errNoNetNS = errors.New("not a network namespace")
+
+// identifyNetNS returns the network namespace at path. A file outside nsfs is not opened: the path may be a FIFO or a
+// device.
+func identifyNetNS(path string) (netnsID, error) {
 	var fsys syscall.Statfs_t
-	err := ignoringEINTR(func() error { return syscall.Statfs(path, &fsys) })
-	switch {
-	case errors.Is(err, fs.ErrNotExist), errors.Is(err, syscall.ENOTDIR), errors.Is(err, syscall.ENAMETOOLONG):
-		return netnsAbsent, nil
-	case err != nil:
-		return 0, fmt.Errorf("statfs: %w", err)
-	case int64(fsys.Type) != nsfsMagic: //nolint:unconvert // the type depends on the architecture
-		return netnsNone, nil
+	if err := ignoringEINTR(func() error { return syscall.Statfs(path, &fsys) }); err != nil {
+		return netnsID{}, fmt.Errorf("statfs: %w", err)
+	}
+	if int64(fsys.Type) != nsfsMagic { //nolint:unconvert // the type depends on the architecture
+		return netnsID{}, errNoNetNS
 	}
 
 	fd, err := syscall.Open(path, openNSFlag, 0)
-	if errors.Is(err, fs.ErrNotExist) {
-		return netnsAbsent, nil
-	}
 	if err != nil {
-		return 0, fmt.Errorf("open: %w", err)
+		return netnsID{}, fmt.Errorf("open: %w", err)
 	}
 	defer syscall.Close(fd) //nolint:errcheck // opened for reading
 
-	return kindOfNamespace(fd)
-}
-
-// kindOfNamespace tells whether an open nsfs file is our own network namespace, another one, or of another type.
-func kindOfNamespace(fd int) (netnsKind, error) {
 	kind, _, errno := syscall.Syscall(syscall.SYS_IOCTL, uintptr(fd), nsGetType, 0)
 	// ENOTTY means that the kernel lacks this ioctl. A namespace of another type still has a
 	// different inode from ours.
 	if errno != 0 && errno != syscall.ENOTTY {
-		return 0, fmt.Errorf("get namespace type: %w", errno)
+		return netnsID{}, fmt.Errorf("get namespace type: %w", errno)
 	}
 	if errno == 0 && kind != syscall.CLONE_NEWNET {
-		return netnsNone, nil
+		return netnsID{}, errNoNetNS
 	}
 
-	var its, own syscall.Stat_t
-	if err := syscall.Fstat(fd, &its); err != nil {
-		return 0, fmt.Errorf("stat: %w", err)
+	var st syscall.Stat_t
+	if err := syscall.Fstat(fd, &st); err != nil {
+		return netnsID{}, fmt.Errorf("stat: %w", err)
 	}
-	if err := syscall.Stat(ownNetNS, &own); err != nil {
-		return 0, fmt.Errorf("stat %s: %w", ownNetNS, err)
-	}
-
-	if its.Dev == own.Dev && its.Ino == own.Ino {
-		return netnsOwn, nil
-	}
-	return netnsOther, nil
+	return netnsIDOf(&st), nil
 }
 
 func ignoringEINTR(call func() error) error {

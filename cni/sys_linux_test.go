@@ -203,3 +203,29 @@ func TestExecDiesWithItsParent(t *testing.T) {
 		_ = syscall.Kill(left[0], syscall.SIGKILL)
 	}
 }
+
+func TestAWrapperThatEntersTheContainerCannotHideThat(t *testing.T) {
+	testenv.NetAdmin(t)
+	path := filepath.Join(t.TempDir(), "ns")
+	ns, err := netns.Create(path)
+	require.NoError(t, err)
+	t.Cleanup(func() {
+		_ = ns.Close()
+		_ = netns.Remove(path)
+	})
+
+	p, calls := guarded()
+	entering := wrapper(func(ctx context.Context, inv cni.Invocation) (out []byte, err error) {
+		require.NoError(t, ns.Do(func() error {
+			out, err = p.Handler().Handle(ctx, inv)
+			return nil
+		}))
+		return out, err
+	})
+
+	inv := addInvocation(network("1.1.0"))
+	inv.Command, inv.NetNS = cni.CommandCheck, path
+	_, err = cni.Chain(p.Handler(), entering).Handle(t.Context(), inv)
+	require.ErrorContains(t, err, "is the network namespace that the plugin itself runs in")
+	require.Len(t, *calls, 1)
+}

@@ -9,7 +9,7 @@ import (
 
 	"github.com/cnikit/cnikit/cni"
 	"github.com/cnikit/cnikit/cni/remote/internal/wire"
-	"github.com/cnikit/cnikit/internal/ordered"
+	"github.com/cnikit/cnikit/internal/document"
 )
 
 // Client describes how to reach an agent. It is a stateless value, and its handlers are safe for
@@ -63,16 +63,16 @@ func (c Client) IPAMOr(local cni.Handler) cni.Handler { return eitherIPAM{local,
 type eitherIPAM struct{ local, remote cni.Handler }
 
 func (e eitherIPAM) Handle(ctx context.Context, inv cni.Invocation) ([]byte, error) {
-	var config struct{ IPAM struct{ Remote any } }
-	_ = json.Unmarshal(inv.Config, &config) // the local plugin reports invalid JSON
+	memo := document.MemoOf(ctx)
+	config, _ := memo.Parse(inv.Config) // the local plugin reports invalid JSON
+	ipam, _ := memo.Parse(config.Fold("ipam").Get("ipam"))
 
-	inAgent, ok := config.IPAM.Remote.(bool)
-	switch {
-	case inAgent:
+	switch remote := ipam.Fold("remote").Get("remote"); {
+	case string(remote) == "true":
 		return e.remote.Handle(ctx, inv)
-	case !ok && config.IPAM.Remote != nil && inv.Command == cni.CommandAdd: // DEL must still succeed
+	case remote != nil && string(remote) != "false" && inv.Command == cni.CommandAdd: // DEL must still succeed
 		return nil, cni.AsError(&cni.FieldError{
-			Key: "ipam.remote", Value: config.IPAM.Remote, Reason: "is not true or false", Fix: "correct it, or omit it",
+			Key: "ipam.remote", Value: remote, Reason: "is not true or false", Fix: "correct it, or omit it",
 		})
 	}
 	return e.local.Handle(ctx, inv)
@@ -99,8 +99,9 @@ func (w withMTU) Handle(ctx context.Context, inv cni.Invocation) ([]byte, error)
 		return w.next.Handle(ctx, inv)
 	}
 
-	config, err := ordered.Parse(inv.Config)
-	agent, _ := ordered.Parse(config.Get(agentKey))
+	memo := document.MemoOf(ctx)
+	config, err := memo.Parse(inv.Config)
+	agent, _ := memo.Parse(config.Get(agentKey))
 	given := config.Fold("mtu").Get("mtu")
 	hasMTU := given != nil && string(given) != "0"
 	skip := hasMTU || string(agent.Get("skipMTU")) == "true"
@@ -124,7 +125,7 @@ func (w withMTU) Handle(ctx context.Context, inv cni.Invocation) ([]byte, error)
 		return nil, cni.Errorf(cni.CodeDecode, "read the MTU of the node agent: %w", err)
 	}
 	if node.MTU != 0 {
-		inv.Config = config.With("mtu", json.RawMessage(strconv.Itoa(node.MTU))).Encode()
+		inv.Config = memo.Encode(config.With("mtu", json.RawMessage(strconv.Itoa(node.MTU))))
 	}
 	return w.next.Handle(ctx, inv)
 }

@@ -14,7 +14,7 @@ import (
 	"github.com/cnikit/cnikit/cni"
 	"github.com/cnikit/cnikit/cni/remote/internal/wire"
 	"github.com/cnikit/cnikit/internal/disk"
-	"github.com/cnikit/cnikit/internal/ordered"
+	"github.com/cnikit/cnikit/internal/document"
 )
 
 const (
@@ -132,8 +132,9 @@ type gated struct {
 }
 
 func (g gated) Handle(ctx context.Context, inv cni.Invocation) ([]byte, error) {
-	config, _ := ordered.Parse(inv.Config)
-	agent, _ := ordered.Parse(config.Get(agentKey))
+	memo := document.MemoOf(ctx)
+	config, _ := memo.Parse(inv.Config)
+	agent, _ := memo.Parse(config.Get(agentKey))
 	c, err := g.client.withConfig(config.Get(agentKey), inv.Command != cni.CommandAdd)
 	if string(agent.Get("gate")) != "true" || err != nil || inv.Command == "" || inv.Command == cni.CommandVersion {
 		return g.client.Notices().Handle(ctx, inv) // reports the error
