@@ -122,21 +122,19 @@ func (s *holderSearch) findBridges() error {
 
 // byRoute looks behind the interface to which the namespace would send packets for the address.
 func (s *holderSearch) byRoute(addr netip.Addr) (Link, error) {
-	routes, err := s.conn.RouteTo(addr)
-	for _, noRoute := range []error{unix.ENETUNREACH, unix.EHOSTUNREACH, unix.EACCES, unix.EINVAL, unix.EOPNOTSUPP} {
-		if errors.Is(err, noRoute) { // EACCES: prohibit; EINVAL: blackhole
-			return Link{}, nil
-		}
+	route, err := s.conn.BriefRouteTo(addr)
+	if errors.Is(err, nl.ErrNotFound) || errors.Is(err, unix.EOPNOTSUPP) {
+		return Link{}, nil
 	}
-	if err != nil || len(routes) == 0 || routes[0].Gw != nil || routes[0].LinkIndex == s.own.Index {
+	if err != nil || route.Gateway.IsValid() || route.Link == s.own.Index {
 		return Link{}, err
 	}
 
-	link, err := s.LinkByIndex(routes[0].LinkIndex)
+	link, err := s.LinkByIndex(route.Link)
 	switch {
 	case err != nil:
 		return Link{}, unlessGone(err)
-	case routes[0].Type == unix.RTN_LOCAL:
+	case route.Type == unix.RTN_LOCAL:
 		return link, nil
 	case link.Kind == "bridge":
 		return s.onBridge(link, 0, addr) // in any VLAN

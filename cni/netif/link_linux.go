@@ -35,14 +35,11 @@ func (n *Namespace) LinkByIndex(index int) (Link, error) {
 
 // LinkTo returns the interface through which packets to an address leave the namespace.
 func (n *Namespace) LinkTo(addr netip.Addr) (Link, error) {
-	routes, err := n.conn.RouteTo(addr)
+	route, err := n.conn.BriefRouteTo(addr)
 	if err != nil {
 		return Link{}, err
 	}
-	if len(routes) == 0 {
-		return Link{}, fmt.Errorf("route to %s: %w", addr, ErrNotFound)
-	}
-	return n.LinkByIndex(routes[0].LinkIndex)
+	return n.LinkByIndex(route.Link)
 }
 
 // Links returns all interfaces of the namespace.
