@@ -109,12 +109,12 @@ func (c Config) Validate() error {
 	return err
 }
 
-// Store returns the store of a network in the configured directory. It keeps release
-// times for the quarantine. It ignores an invalid quarantine, which [Config.Validate]
-// reports, because cleaning up does not need it.
+// Store returns the store of a network in the configured directory. It keeps release times for the quarantine, and has
+// [hostlocal.Options].LateSync. It ignores an invalid quarantine, which [Config.Validate] reports, because cleaning up
+// does not need it.
 func (c Config) Store(network string) (*hostlocal.Store, error) {
 	o, _ := c.PoolOptions()
-	return hostlocal.New(c.dataDir(), network, hostlocal.Options{Rest: o.Quarantine})
+	return hostlocal.New(c.dataDir(), network, hostlocal.Options{Rest: o.Quarantine, LateSync: true})
 }
 
 // PoolOptions returns the options of the pool. An error is a [*cni.FieldError].
