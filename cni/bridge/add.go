@@ -103,35 +103,26 @@ func (a *attachment) connectFirst(ctx context.Context) error {
 	return a.configureBridge(ctx)
 }
 
-// configureAndStart configures the container's side, then sets the link up. The container's
-// settings disappear with the link.
+// configure protects the port, and configures the container's side and the node's forwarding.
+func (a *attachment) configure(ctx context.Context) error {
+	if err := a.protect(); err != nil || a.config.DisableContainerInterface {
+		return err
+	}
+	if err := a.Configure(); err != nil || !a.config.gateway() {
+		return err
+	}
+	return a.Forward(ctx, a.config.gatewayName())
+}
+
+// configureAndStart sets the link up once all is prepared, and waits until it passes packets.
 func (a *attachment) configureAndStart(ctx context.Context) error {
-	if err := a.protect(); err != nil {
+	if err := a.Prepare(ctx, func() error { return a.configure(ctx) }); err != nil {
+		return err
+	}
+	if err := a.Host.SetUp(); err != nil || a.config.DisableContainerInterface {
 		return err
 	}
 
-	if a.config.DisableContainerInterface {
-		if err := a.AddRules(ctx); err != nil {
-			return err
-		}
-		return a.SwitchOn(ctx)
-	}
-
-	if err := a.Configure(); err != nil {
-		return err
-	}
-	if a.config.gateway() {
-		if err := a.Forward(ctx, a.config.gatewayName()); err != nil {
-			return err
-		}
-	}
-	if err := a.AddRules(ctx); err != nil {
-		return err
-	}
-
-	if err := a.SwitchOn(ctx); err != nil {
-		return err
-	}
 	if err := a.announce(ctx); err != nil {
 		return err
 	}

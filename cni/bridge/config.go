@@ -106,6 +106,9 @@ type Config struct {
 	// the DEL after the link is gone, such as the notices of package cni/remote. It gets this
 	// configuration and the other commands, too; its result is ignored. With an IPAM plugin that needs
 	// the link, it gets one ADD without addresses and a second one with them. Default: none.
+	//
+	// The type cnikit-notices gets the ADD while the container's addresses and routes are still being set, because it
+	// mostly waits for the node agent. Any other type finds them in place.
 	Notify string `json:"notify"`
 
 	// DNS replaces the DNS settings of the IPAM plugin in the result.

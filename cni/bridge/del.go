@@ -16,9 +16,8 @@ func del(ctx context.Context, a *pair.Attachment, r *cni.Request[Config]) error 
 		return a.Del(ctx, func(netif.Link) bool { return false })
 	}
 
-	routeErr := deleteHostRoutes(a, r.Config)
-	delErr := a.Del(ctx, func(host netif.Link) bool { return isPort(a, r, host) })
-	return errors.Join(routeErr, delErr)
+	served := func(host netif.Link) bool { return isPort(a, r, host) }
+	return a.Del(ctx, served, func() error { return deleteHostRoutes(a, r.Config) })
 }
 
 // isPort reports whether the interface is a port of the network's bridge, or of the bridge in

@@ -40,7 +40,8 @@ type Config struct {
 
 	// Notify is the type of a chained plugin that gets the ADD before the link passes packets, and
 	// the DEL after the link is gone, such as the notices of package cni/remote. It gets this
-	// configuration and the other commands, too; its result is ignored. Default: none.
+	// configuration and the other commands, too; its result is ignored. As in package bridge, only the type
+	// cnikit-notices gets the ADD while the container is still being configured. Default: none.
 	Notify string `json:"notify"`
 
 	// DNS replaces the DNS settings of the IPAM plugin in the result.
@@ -135,23 +136,30 @@ func connect(ctx context.Context, a *pair.Attachment) error {
 	gateways := hostPrefixes(a.Layout.Gateways())
 	containerIPs := hostPrefixes(a.Layout.Addresses())
 
-	if err := a.Plug(a.MTU); err != nil {
-		return err
-	}
+	return inOrder(
+		func() error { return a.Plug(a.MTU) },
+		func() error { return a.Prepare(ctx, func() error { return configure(ctx, a, gateways) }) },
+		func() error { return setUpWithRoutes(ctx, a, containerIPs) },
+		func() error { return a.Host.WaitRunning(ctx) },
+		func() error { return a.Host.WaitAnswering(ctx, pair.Hosts(gateways)...) },
+		func() error { return a.WaitReachable(ctx) },
+	)
+}
 
-	for _, step := range []func() error{
+// configure configures both ends of the pair, and the node's forwarding.
+func configure(ctx context.Context, a *pair.Attachment, gateways []netip.Prefix) error {
+	return inOrder(
 		a.IgnoreContainer,
 		a.AnswerARP,
 		func() error { return a.Host.AddAddresses(gateways...) },
 		a.Configure,
 		func() error { return a.Forward(ctx, a.HostName()) },
-		func() error { return a.AddRules(ctx) },
-		func() error { return a.Introduce(ctx) },
-		func() error { return setUpWithRoutes(ctx, a, containerIPs) },
-		func() error { return a.Host.WaitRunning(ctx) },
-		func() error { return a.Host.WaitAnswering(ctx, pair.Hosts(gateways)...) },
-		func() error { return a.WaitReachable(ctx) },
-	} {
+	)
+}
+
+// inOrder runs steps until one fails.
+func inOrder(steps ...func() error) error {
+	for _, step := range steps {
 		if err := step(); err != nil {
 			return err
 		}

@@ -6,6 +6,7 @@ import (
 	"net/netip"
 
 	"github.com/cnikit/cnikit/cni/netif"
+	"github.com/cnikit/cnikit/internal/wait"
 )
 
 const (
@@ -17,7 +18,8 @@ const (
 	maxAttempts = 4096
 )
 
-// Allocate runs the IPAM plugin, if configured, and sets the layout.
+// Allocate runs the IPAM plugin, if configured, and sets the layout. The leases may reach the disk only in
+// [Attachment.Prepare].
 //
 // The leases do not list the containers of a former network, and may have been lost. So Allocate releases an address
 // that is in use and asks again: IPAM plugins that allocate round robin then offer the next one.
@@ -34,7 +36,7 @@ func (a *Attachment) Allocate(ctx context.Context) (err error) {
 
 	offers := map[netip.Addr]int{}
 	for attempt := 1; ; attempt++ {
-		allocated, err := a.delegate.Add(ctx)
+		allocated, err := a.delegate.Add(wait.WithDeferred(ctx, &a.leaseSyncs))
 		if err != nil {
 			return err
 		}

@@ -17,7 +17,9 @@ import (
 //
 // served reports whether a node's end without an alias is connected the way the plugin connects its
 // own. The reference plugin, which may have served the network before, sets no aliases.
-func (a *Attachment) Del(ctx context.Context, served func(host netif.Link) bool) error {
+//
+// The plugin's own cleanups run once the link is gone, and before the address is released.
+func (a *Attachment) Del(ctx context.Context, served func(host netif.Link) bool, cleanups ...func() error) error {
 	// Wait for the kernel to free the link only at the end, so that the other steps overlap with it.
 	freed := func() {}
 	defer func() { freed() }()
@@ -38,6 +40,9 @@ func (a *Attachment) Del(ctx context.Context, served func(host netif.Link) bool)
 			addrs = a.unusedAddresses(addrs)
 		}
 
+		for _, cleanup := range cleanups {
+			cleanupErr = errors.Join(cleanupErr, cleanup())
+		}
 		cleanupErr = errors.Join(cleanupErr, a.deleteRules(ctx), a.notify.run(ctx, (*cni.Delegate).Del))
 		a.flushConntrack(addrs)
 		return nil

@@ -55,21 +55,22 @@ type node struct {
 	keys         string // further keys of the configuration, each after a comma
 	ranges       string // of the IPAM plugin
 	routes       string // further routes of the IPAM plugin, each after a comma
+	delegates    cni.Builtin
 }
 
 func newNode(t *testing.T, kind string) *node {
 	cnitest.Need(t, "nft_fib")
 	return &node{
 		space: newSpace(t), kind: kind, leases: t.TempDir(),
-		ranges: `[[{"subnet": "10.1.0.0/24"}], [{"subnet": "fd00:1::/64"}]]`,
+		ranges:    `[[{"subnet": "10.1.0.0/24"}], [{"subnet": "fd00:1::/64"}]]`,
+		delegates: cni.Builtin{"cnikit-ipam": plugin.Plugin().Handler()},
 	}
 }
 
 // handle runs one plugin on the calling thread.
 func (n *node) handle(name string, command cni.Command, p *pod) error {
 	b, r := bridge.Plugin(), ptp.Plugin()
-	b.Delegates = cni.Builtin{"cnikit-ipam": plugin.Plugin().Handler()}
-	r.Delegates = b.Delegates
+	b.Delegates, r.Delegates = n.delegates, n.delegates
 	config := fmt.Sprintf(`{"cniVersion": "1.1.0", "name": "pods", "type": %q, "isGateway": true, "hairpinMode": true, "ipMasq": true, "macspoofchk": true,
 		"ipam": {"type": "cnikit-ipam", "dataDir": %q, "ranges": %s,
 			"routes": [{"dst": "0.0.0.0/0"}, {"dst": "::/0"}%s]},

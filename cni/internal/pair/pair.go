@@ -72,6 +72,9 @@ type Attachment struct {
 	delegate *cni.Delegate // nil: none
 	notify   notifier      // nil: none
 	rules    *rules        // nil until openRules
+
+	// leaseSyncs has the syncs of a built-in IPAM plugin, which overlap with the later steps of an ADD.
+	leaseSyncs wait.Deferred
 }
 
 // For opens the node, which is the network namespace of the calling thread. The caller must
@@ -117,6 +120,8 @@ func GC[C any](ctx context.Context, a *Attachment, r *cni.Request[C]) error {
 
 // Close closes the handles.
 func (a *Attachment) Close() {
+	_ = a.leaseSyncs.Wait() // only an ADD that has failed already leaves any
+
 	a.Node.Close()
 	if a.Pod != nil {
 		a.Pod.Close()

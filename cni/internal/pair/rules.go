@@ -57,13 +57,9 @@ func (a *Attachment) openRules() (err error) {
 	return err
 }
 
-// AddRules adds the configured rules: masquerading of the container's addresses, and a check of the source MAC address
-// at the node's end. First it removes the rules of earlier containers with the same addresses.
-func (a *Attachment) AddRules(ctx context.Context) error {
-	if err := a.removeStaleRules(ctx); err != nil {
-		return err
-	}
-
+// addRules adds the configured rules: masquerading of the container's addresses, and a check of the source MAC address
+// at the node's end.
+func (a *Attachment) addRules(ctx context.Context) error {
 	masquerade := a.Masquerade && len(a.Layout.IPs) > 0
 	if !masquerade && !a.CheckSource {
 		return nil

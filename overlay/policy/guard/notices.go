@@ -9,6 +9,7 @@ import (
 	"github.com/cnikit/cnikit/cni/ifconfig"
 	"github.com/cnikit/cnikit/cni/netif"
 	"github.com/cnikit/cnikit/cni/remote"
+	"github.com/cnikit/cnikit/internal/document"
 	"github.com/cnikit/cnikit/internal/ordered"
 )
 
@@ -52,9 +53,10 @@ type request = cni.Request[noticesConfig]
 
 // notifier returns the delegate that talks to the agent. It always uses CNI 1.1.0, because results of old versions
 // list no interfaces.
-func notifier(r *request, prev *cni.Result) *cni.Delegate {
-	config, _ := ordered.Parse(r.RawConfig) // cannot fail: the request was already decoded
-	current := config.With("cniVersion", ordered.Quote("1.1.0")).Encode()
+func notifier(ctx context.Context, r *request, prev *cni.Result) *cni.Delegate {
+	memo := document.MemoOf(ctx)
+	config, _ := memo.Parse(r.RawConfig) // cannot fail: the request was already decoded
+	current := memo.Encode(config.With("cniVersion", ordered.Quote("1.1.0")))
 	return r.DelegateWith(noticesType, cni.DelegateOptions{Config: current, PrevResult: prev})
 }
 
@@ -64,7 +66,7 @@ func forward(command func(*cni.Delegate, context.Context) error) func(context.Co
 		if r.Config.idle() {
 			return nil
 		}
-		return command(notifier(r, nil), ctx)
+		return command(notifier(ctx, r, nil), ctx)
 	}
 }
 
@@ -79,13 +81,18 @@ func add(ctx context.Context, r *request) (*cni.Result, error) {
 		return nil, err
 	}
 
-	_, err = notifier(r, podResult(r, link)).Add(ctx)
+	_, err = notifier(ctx, r, podResult(r, link)).Add(ctx)
 	return prev, err
 }
 
-// hostEnd returns the name of the host end of the pod's link, or "". It asks the kernel, because prevResult may omit
-// that interface or list others too, and restricting a bridge or uplink by mistake would cut off the whole node.
+// hostEnd returns the name of the host end of the pod's link, or "". prevResult may omit that interface or list others
+// too, and restricting a bridge or uplink by mistake would cut off the whole node. So hostEnd asks the kernel, unless
+// prevResult has the name that is derived from this very attachment, as with cni/bridge and cni/ptp.
 func hostEnd(r *request) (string, error) {
+	if own, index := r.PrevResult.Interface(netif.HostName(r.ContainerID, r.IfName), ""); index >= 0 {
+		return own.Name, nil
+	}
+
 	node, err := netif.Current()
 	if err != nil {
 		return "", err
