@@ -13,6 +13,7 @@ import (
 
 	"github.com/cnikit/cnikit/cni"
 	"github.com/cnikit/cnikit/internal/kernel/netns"
+	"github.com/cnikit/cnikit/internal/kernel/nlmsg"
 )
 
 // identify returns the identity of the network namespace at a path, nil if it cannot be read.
@@ -32,11 +33,9 @@ func identityOf(ns *netns.NS) *identity {
 	}
 
 	id := &identity{Boot: string(bytes.TrimSpace(boot)), Inode: ns.Inode()}
-	_ = ns.Call(func() error { // the cookie is optional
-		return withSocket(func(fd int) (err error) {
-			id.Cookie, err = unix.GetsockoptUint64(fd, unix.SOL_SOCKET, unix.SO_NETNS_COOKIE)
-			return err
-		})
+	_ = ns.Call(func() (err error) { // the cookie is optional
+		id.Cookie, err = ownCookie()
+		return err
 	})
 	return id
 }
@@ -50,13 +49,14 @@ func inodeAt(path string) uint64 {
 	return file.Ino
 }
 
-func withSocket(use func(fd int) error) error {
+// ownCookie returns the cookie of the calling thread's network namespace.
+func ownCookie() (uint64, error) {
 	fd, err := unix.Socket(unix.AF_UNIX, unix.SOCK_DGRAM|unix.SOCK_CLOEXEC, 0)
 	if err != nil {
-		return err
+		return 0, err
 	}
 	defer unix.Close(fd) //nolint:errcheck // nothing was sent
-	return use(fd)
+	return unix.GetsockoptUint64(fd, unix.SOL_SOCKET, unix.SO_NETNS_COOKIE)
 }
 
 // namespaceEnded reports whether next is a network namespace, and no visible namespace has the attachment.
@@ -146,18 +146,29 @@ func (f hostRefs) matchesLink(link net.Interface, required match) bool {
 
 // paired reports whether the host has a veth or netkit device with this name. When in doubt, it returns true.
 func paired(name string) bool {
-	driver := ""
-	err := withSocket(func(fd int) error {
-		info, err := unix.IoctlGetEthtoolDrvinfo(fd, name)
-		if err == nil {
-			driver = unix.ByteSliceToString(info.Driver[:])
-		}
-		return err
-	})
-
-	// EINVAL: not the name of an interface
-	if errors.Is(err, unix.ENODEV) || errors.Is(err, unix.EOPNOTSUPP) || errors.Is(err, unix.EINVAL) {
+	if len(name) >= unix.IFNAMSIZ { // a result may list anything as an interface
 		return false
 	}
-	return err != nil || driver == "veth" || driver == "netkit"
+
+	kind, err := linkKind(name)
+	if errors.Is(err, unix.ENODEV) {
+		return false
+	}
+	return err != nil || kind == "veth" || kind == "netkit"
+}
+
+// linkKind returns the type of an interface. It uses netlink, because the link is usually gone, and an ioctl would then
+// make the kernel run modprobe. Package nl would make every runtime link a netlink library for this one request.
+func linkKind(name string) (kind string, _ error) {
+	socket := nlmsg.NewSocket()
+	defer socket.Close()
+	if err := socket.Open(unix.NETLINK_ROUTE); err != nil {
+		return "", err
+	}
+
+	request := append(make([]byte, unix.SizeofIfInfomsg), nlmsg.Text(unix.IFLA_IFNAME, name)...)
+	err := socket.Ask(unix.RTM_GETLINK, unix.NLM_F_ACK, request, func(link []byte) {
+		kind = nlmsg.Attrs(link[unix.SizeofIfInfomsg:]).Get(unix.IFLA_LINKINFO, unix.IFLA_INFO_KIND).Text()
+	})
+	return kind, err
 }

@@ -5,14 +5,18 @@ import (
 	"log/slog"
 	"os/exec"
 	"path/filepath"
+	"runtime"
 	"strings"
 	"syscall"
 	"testing"
+	"unsafe"
 
 	"github.com/stretchr/testify/assert"
 	"github.com/stretchr/testify/require"
+	"golang.org/x/sys/unix"
 
 	"github.com/cnikit/cnikit/cni"
+	"github.com/cnikit/cnikit/internal/kernel/netns"
 	"github.com/cnikit/cnikit/internal/test/testenv"
 )
 
@@ -33,6 +37,43 @@ func TestANamespaceThatWeCannotEnterHasNotEnded(t *testing.T) {
 
 	testenv.DropSysAdmin(t)
 	require.False(t, cached.namespaceEnded("/proc/self/ns/net"))
+}
+
+// An ioctl that names an absent link makes the kernel run modprobe.
+func TestPairedNeedsNoIoctl(t *testing.T) {
+	testenv.Root(t)
+	testenv.Kernel(t, testenv.Veth)
+	path := filepath.Join(t.TempDir(), "host")
+	mountNamespace(t, path, "link add end type veth peer name peer")
+
+	require.NoError(t, netns.Within(path, func() error {
+		if err := denyIoctl(); err != nil {
+			return err
+		}
+		for name, want := range map[string]bool{"end": true, "lo": false, "gone": false, "a-name-that-is-too-long": false} {
+			assert.Equal(t, want, paired(name), name)
+		}
+		return nil
+	}))
+}
+
+// denyIoctl makes each ioctl of the calling thread fail.
+func denyIoctl() error {
+	runtime.LockOSThread() // The filter cannot be removed, so the thread must end with its goroutine.
+
+	filter := []unix.SockFilter{
+		{Code: unix.BPF_LD | unix.BPF_W | unix.BPF_ABS}, // the number of the system call
+		{Code: unix.BPF_JMP | unix.BPF_JEQ | unix.BPF_K, K: unix.SYS_IOCTL, Jf: 1},
+		{Code: unix.BPF_RET | unix.BPF_K, K: unix.SECCOMP_RET_ERRNO | uint32(unix.EPERM)},
+		{Code: unix.BPF_RET | unix.BPF_K, K: unix.SECCOMP_RET_ALLOW},
+	}
+	program := unix.SockFprog{Len: uint16(len(filter)), Filter: &filter[0]}
+
+	_, _, errno := unix.Syscall(unix.SYS_SECCOMP, unix.SECCOMP_SET_MODE_FILTER, 0, uintptr(unsafe.Pointer(&program)))
+	if errno != 0 {
+		return errno
+	}
+	return nil
 }
 
 // restarted returns a kit whose container c1 has lost its namespace, the container in a new one, and the kit's log.
