@@ -117,6 +117,7 @@ func (x run) keysOf(attachments []cni.Attachment) map[key]bool {
 // deleteStale deletes the cached attachments of the network that are not valid.
 func (x run) deleteStale(ctx context.Context, entries []entry, valid []cni.Attachment) error {
 	keep := x.keysOf(valid)
+	entries = oldestFirst(entries)
 	remaining := &cacheIndex{entries: entries, deleted: map[int]bool{}}
 
 	var errs []error
@@ -135,6 +136,20 @@ func (x run) deleteStale(ctx context.Context, entries []entry, valid []cni.Attac
 		remaining.deleted[i] = true // so that the last container of a shared namespace gets its path
 	}
 	return errors.Join(errs...)
+}
+
+// oldestFirst returns the entries in the order of their ADDs. To delete an element from an nftables set with ranges, as
+// the plugins have for masquerading and host ports, the kernel decodes all older elements.
+func oldestFirst(entries []entry) []entry {
+	written := make(map[string]time.Time, len(entries))
+	for _, e := range entries {
+		if info, err := os.Stat(e.file); err == nil {
+			written[e.file] = info.ModTime()
+		}
+	}
+
+	byAge := func(a, b entry) int { return written[a.file].Compare(written[b.file]) }
+	return slices.SortedStableFunc(slices.Values(entries), byAge)
 }
 
 // deleteCached runs DEL for a cached attachment with the parameters of its ADD.

@@ -2,6 +2,7 @@ package chain
 
 import (
 	"context"
+	"fmt"
 	"io"
 	"log/slog"
 	"os"
@@ -109,8 +110,8 @@ func testGC(t *testing.T, executed bool) {
 	t.Run("a namespace that may be another's is left out", func(t *testing.T) {
 		k := newKit(t, executed, map[string]script{"a": nil})
 		l := conflist(t, "1.1.0", "a")
-		for id, netns := range map[string]string{"c1": "/run/netns/x", "c2": "/run/netns/y", "c3": "/proc/4711/ns/net"} {
-			_, err := k.Add(t.Context(), l, Attachment{ContainerID: id, NetNS: netns, IfName: "eth0"})
+		for i, netns := range []string{"/run/netns/x", "/run/netns/y", "/proc/4711/ns/net"} {
+			_, err := k.Add(t.Context(), l, Attachment{ContainerID: fmt.Sprint("c", i+1), NetNS: netns, IfName: "eth0"})
 			require.NoError(t, err)
 		}
 		_, err := k.Add(t.Context(), otherNetwork(t), Attachment{ContainerID: "new", NetNS: "/run/netns/x", IfName: "eth0"})
@@ -134,6 +135,23 @@ func testGC(t *testing.T, executed bool) {
 		require.Equal(t, []string{"DEL a c1", "GC a"}, ids(k.seen()))
 		assert.Equal(t, []string{"net/c2"}, cached(t, k))
 	})
+}
+
+func TestGCDeletesTheOldestAttachmentFirst(t *testing.T) {
+	k, l := newKit(t, false, map[string]script{"a": nil}), conflist(t, "1.0.0", "a")
+	added := []string{"c2", "c3", "c1"}
+	for i, id := range added {
+		require.NoError(t, k.attach(t.Context(), l, id))
+		require.NoError(t, os.Chtimes(k.cache().path(key{"net", id, "eth0"}), time.Time{}, time.Unix(int64(1+i), 0)))
+	}
+	k.forget()
+
+	require.NoError(t, k.GC(t.Context(), l, nil))
+	var deleted []string
+	for _, c := range k.seen() {
+		deleted = append(deleted, c.Inv.ContainerID)
+	}
+	require.Equal(t, added, deleted)
 }
 
 func TestGCOfTheCacheItself(t *testing.T) {
