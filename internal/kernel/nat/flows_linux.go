@@ -120,18 +120,20 @@ func (p *PortMap) deleteMovedFlows() error {
 		return nil
 	}
 
-	local, err := p.localIPs()
-	if err != nil {
-		return err
+	// A node may have an IP for each container, so they are read only if a flow has one of the ports.
+	var readErr error
+	isNodeIP := func(a netip.Addr) bool {
+		var local localIPs
+		local, readErr = p.localIPs()
+		return a.IsLoopback() || local.own[a]
 	}
 	moved := func(protocol byte, end netip.AddrPort, concerns func(move) bool) bool {
 		return slices.ContainsFunc(moves[service{protocol, end.Port()}], func(m move) bool {
-			isNodeIP := end.Addr().IsLoopback() || local.own[end.Addr()]
-			return isNodeIP && m.at.Contains(end.Addr()) && concerns(m)
+			return m.at.Contains(end.Addr()) && concerns(m) && isNodeIP(end.Addr())
 		})
 	}
 
-	return deleteFlows(filtersFor(moves), func(f conntrack.Flow) bool {
+	err := deleteFlows(filtersFor(moves), func(f conntrack.Flow) bool {
 		udp := f.Protocol == unix.IPPROTO_UDP
 
 		// An established TCP or SCTP connection stays with its container for as long as that has the mapping.
@@ -145,6 +147,7 @@ func (p *PortMap) deleteMovedFlows() error {
 
 		return moved(f.Protocol, f.Orig.Dst, inbound) || moved(f.Protocol, f.Reply.Dst, outbound)
 	})
+	return errors.Join(readErr, err)
 }
 
 // filtersFor selects the flows to the moved ports, and the UDP flows from them.
