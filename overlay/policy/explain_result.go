@@ -52,10 +52,16 @@ const (
 	Denied  Verdict = "denied"
 )
 
-func (v Verdict) and(o Verdict) Verdict {
-	order := []Verdict{Allowed, Audited, Unknown, Denied}
-	return order[max(0, slices.Index(order, v), slices.Index(order, o))]
-}
+func (v Verdict) and(o Verdict) Verdict { return max(Allowed.rank(), v.rank(), o.rank()).verdict() }
+
+// A rank is a verdict in one byte. Of two ranks, the greater one wins; 0 means no verdict.
+type rank uint8
+
+func verdictsByRank() []Verdict { return []Verdict{"", Allowed, Audited, Unknown, Denied} }
+
+func (v Verdict) rank() rank { return rank(max(0, slices.Index(verdictsByRank(), v))) }
+
+func (r rank) verdict() Verdict { return verdictsByRank()[r] }
 
 func (v Verdict) phrase() string {
 	if v == Audited {

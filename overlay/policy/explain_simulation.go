@@ -19,9 +19,10 @@ type simulation struct {
 	originals   map[podName]Pod         // of the placed pods
 
 	// These belong to the last direction that was judged. They are kept while only the peer changes.
-	subject    viewpoint
-	at         netip.Addr   // the pod's IP
-	boundaries []netip.Addr // nil: not known yet
+	subject    subjectPod
+	at         netip.Addr // the pod's IP
+	viewpoint  viewpoint
+	boundaries []netip.Addr // for the viewpoint; nil: not known yet
 }
 
 var _ opaque.Simulation[Question, End, Explanation, Verdict] = (*simulation)(nil)
@@ -33,10 +34,14 @@ func init() {
 
 type podName struct{ namespace, name string }
 
-// A viewpoint is the part of an evaluation that decides the pod's IP and the boundaries.
+// A subjectPod is the part of an evaluation that decides the pod's IP.
+type subjectPod struct {
+	podName
+	first netip.Addr // of the pod's possible IPs
+}
+
+// A viewpoint is the part of an evaluation that decides the boundaries for a pod.
 type viewpoint struct {
-	pod           podName
-	first         netip.Addr // of the pod's possible IPs
 	direction     direction
 	protocol      Protocol
 	port          uint16
@@ -85,21 +90,39 @@ func (s *simulation) arrange(ev *evaluation) error {
 		return nil
 	}
 
-	if s.boundaries == nil {
-		s.boundaries = ev.boundaries()
+	v := viewpoint{direction: ev.direction, protocol: ev.protocol, port: ev.port, toHostNetwork: ev.peer.HostNetwork}
+	if s.boundaries == nil || v != s.viewpoint {
+		s.viewpoint, s.boundaries = v, ev.boundaries()
 	}
 	candidates := ev.freeAddresses(ev.peer, s.boundaries, ev.pod.at)
 	if len(candidates) == 0 {
 		return errNoFreeAddress(ev.peer)
 	}
 
-	seen := map[Verdict]netip.Addr{}
-	for _, a := range slices.Backward(candidates) {
-		ev.peer.at = a
-		s.place(ev.peer)
-		s.update()
+	if len(candidates) > 1 {
+		if err := s.compareAddresses(*ev, candidates); err != nil {
+			return err
+		}
+	}
+	s.placePeer(ev, candidates[0])
+	return nil
+}
 
-		seen[ev.verdict()] = a
+// compareAddresses returns an error if the verdict differs between some IPs of the peer. Each try costs a pass over all
+// peer sets, so it tries only one of the IPs that the rules treat alike.
+func (s *simulation) compareAddresses(ev evaluation, addresses []netip.Addr) error {
+	s.placePeer(&ev, addresses[0])
+	classOf := ev.addressClasses()
+
+	byClass, seen := map[addressClass]Verdict{}, map[Verdict]netip.Addr{}
+	for _, a := range slices.Backward(addresses) {
+		class := classOf(a)
+		if byClass[class] == "" {
+			s.placePeer(&ev, a)
+			byClass[class] = ev.verdict()
+		}
+
+		seen[byClass[class]] = a
 		if len(seen) > 1 {
 			v := slices.Sorted(maps.Keys(seen))
 			return fmt.Errorf("it depends on the address of %s: %s at %v, %s at %v",
@@ -109,6 +132,13 @@ func (s *simulation) arrange(ev *evaluation) error {
 	return nil
 }
 
+// placePeer gives an IP to a peer that has none, and updates the rules.
+func (s *simulation) placePeer(ev *evaluation, a netip.Addr) {
+	ev.peer.at = a
+	s.place(ev.peer)
+	s.update()
+}
+
 func errNoFreeAddress(p endpoint) error {
 	return errors.New(p.short() + " cannot have " + p.addressText() + ", because none of those addresses is free")
 }
@@ -116,16 +146,13 @@ func errNoFreeAddress(p endpoint) error {
 // placeSubject moves the index to the node of the evaluation's pod, and gives that pod an IP if it has none. It undoes
 // the placement of any earlier peer.
 func (s *simulation) placeSubject(ev *evaluation) error {
-	v := viewpoint{
-		pod: podName{ev.pod.Namespace, ev.pod.Name}, first: ev.pod.at,
-		direction: ev.direction, protocol: ev.protocol, port: ev.port, toHostNetwork: ev.peer.HostNetwork,
-	}
-	if !v.first.IsValid() {
-		v.first = ev.pod.spans[0].First
+	subject := subjectPod{podName{ev.pod.Namespace, ev.pod.Name}, ev.pod.at}
+	if !subject.first.IsValid() {
+		subject.first = ev.pod.spans[0].First
 	}
 
-	if v == s.subject && s.at != ev.peer.at {
-		s.restoreAllBut(v.pod)
+	if subject == s.subject && s.at != ev.peer.at {
+		s.restoreAllBut(subject.podName)
 		ev.pod.at = s.at
 		return nil
 	}
@@ -133,7 +160,7 @@ func (s *simulation) placeSubject(ev *evaluation) error {
 	s.reset()
 	s.moveTo(ev.pod.nodeName())
 	if !ev.pod.at.IsValid() {
-		free, exists := ev.firstFreeAddress(ev.pod, v.first, ev.peer.at)
+		free, exists := ev.firstFreeAddress(ev.pod, subject.first, ev.peer.at)
 		if !exists {
 			return errNoFreeAddress(ev.pod)
 		}
@@ -141,7 +168,7 @@ func (s *simulation) placeSubject(ev *evaluation) error {
 	}
 
 	s.place(ev.pod)
-	s.subject, s.at = v, ev.pod.at
+	s.subject, s.at = subject, ev.pod.at
 	return nil
 }
 
@@ -182,7 +209,7 @@ func (s *simulation) place(p endpoint) {
 // reset undoes all placements.
 func (s *simulation) reset() {
 	s.restoreAllBut(podName{})
-	s.subject, s.boundaries = viewpoint{}, nil
+	s.subject, s.boundaries = subjectPod{}, nil
 }
 
 func (s *simulation) restoreAllBut(kept podName) {
@@ -255,9 +282,8 @@ func (ev evaluation) freeAddresses(p endpoint, boundaries []netip.Addr, taken ne
 func (ev evaluation) firstFreeAddress(p endpoint, start, taken netip.Addr) (netip.Addr, bool) {
 	isTaken := func(a netip.Addr) bool {
 		namespace, owner := ev.owner(a)
-		ofNode := ev.nodesAt[a] != nil || ev.reservingCIDR(a) != nil
 		ofOtherPod := owner != nil && (namespace != p.Namespace || owner.Name != p.Name)
-		return a == taken || ofOtherPod || (ofNode && !p.HostNetwork)
+		return a == taken || ofOtherPod || (ev.isOfNode(a) && !p.HostNetwork)
 	}
 
 	for _, s := range spansFrom(p.spans, start) {
@@ -275,6 +301,9 @@ func (ev evaluation) firstFreeAddress(p endpoint, start, taken netip.Addr) (neti
 	}
 	return netip.Addr{}, false
 }
+
+// isOfNode reports whether a node has the address, or has reserved it in its Pod CIDR.
+func (x *index) isOfNode(a netip.Addr) bool { return x.nodesAt[a] != nil || x.reservingCIDR(a) != nil }
 
 // spansFrom drops the ranges that end before an address. They must be merged.
 func spansFrom(spans []nft.Range, a netip.Addr) []nft.Range {

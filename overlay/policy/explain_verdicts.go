@@ -1,15 +1,9 @@
 package policy
 
-import "iter"
-
-// Verdicts implements opaque.Simulation.
+// Verdicts implements opaque.Simulation. Equal cells of the result share their memory.
 func (s *simulation) Verdicts(q Question, clients, servers []End, ports []string) [][][]Verdict {
-	table := make([][][]Verdict, len(clients))
-	for i := range table {
-		table[i] = make([][]Verdict, len(servers))
-	}
-
-	for _, family := range []int{4, 6} {
+	cells := make([]cell, len(clients)*len(servers))
+	for i, family := range []int{4, 6} {
 		s.reset()
 		c := comparison{s, &explainer{Question: q, known: s.index, simulate: s.onlyVerdict}, family}
 		senders, receivers := c.parties(clients, nil), c.parties(servers, ports)
@@ -17,15 +11,42 @@ func (s *simulation) Verdicts(q Question, clients, servers []End, ports []string
 			continue
 		}
 
-		for p, verdict := range c.verdicts(egress, senders, receivers) {
-			table[p.client.n][p.server.n] = append(table[p.client.n][p.server.n], verdict)
+		record := func(p partyPair, r rank) {
+			both := &cells[p.client.n*len(servers)+p.server.n][i]
+			*both = max(*both, r)
 		}
-		for p, verdict := range c.verdicts(ingress, receivers, senders) {
-			cell := table[p.client.n][p.server.n]
-			cell[len(cell)-1] = cell[len(cell)-1].and(verdict)
+		c.judge(egress, senders, receivers, record)
+		c.judge(ingress, receivers, senders, record)
+	}
+	return tableOf(cells, len(clients), len(servers))
+}
+
+// A cell has the verdicts of a pair for IPv4 and IPv6. There may be millions of pairs, so it is small.
+type cell [2]rank
+
+// tableOf converts cells, which are ordered by row.
+func tableOf(cells []cell, rows, columns int) [][][]Verdict {
+	converted := map[cell][]Verdict{}
+	table := make([][][]Verdict, rows)
+	for i := range table {
+		table[i] = make([][]Verdict, columns)
+		for j, c := range cells[i*columns:][:columns] {
+			if converted[c] == nil {
+				converted[c] = c.verdicts()
+			}
+			table[i][j] = converted[c]
 		}
 	}
 	return table
+}
+
+func (c cell) verdicts() (all []Verdict) {
+	for _, r := range c {
+		if r != 0 {
+			all = append(all, r.verdict())
+		}
+	}
+	return all
 }
 
 // A comparison judges the connections between many clients and servers in one IP family.
@@ -64,7 +85,7 @@ func (c comparison) parties(ends []End, ports []string) (all []*party) {
 	return all
 }
 
-// mayShare reports whether the pod p gives a peer the same verdict as any other pod with its treatment does. A peer
+// mayShare reports whether the verdict of the pod p for a peer follows from p's treatment and the peer's class. A peer
 // without an IP must be placed, which must not change what the budget of p's node admits; see [index.roomPerSet].
 func (p *party) mayShare(peer *party, room int) bool {
 	if peer.pod == nil || peer.pod == p.pod {
@@ -72,49 +93,54 @@ func (p *party) mayShare(peer *party, room int) bool {
 	}
 
 	sameNode := p.Node != "" && p.Node == peer.Node
-	return peer.at.IsValid() || (!sameNode && len(peer.pod.Ports) < room)
+	return peer.at.IsValid() || (!sameNode && peer.fits(room))
 }
 
-// verdicts yields one direction's verdict for each pair. It takes one pod after the other, so that the pod's node is
+// judge records one direction's verdict for each pair. It takes one pod after the other, so that the pod's node is
 // compiled once for all peers.
-func (c comparison) verdicts(d direction, pods, peers []*party) iter.Seq2[partyPair, Verdict] {
-	return func(yield func(partyPair, Verdict) bool) {
-		shared := map[treatment][]Verdict{} // by the peer's place in peers; "": not judged yet
-		for _, pod := range pods {
-			var known []Verdict
-			room := 0
-			if t, found := c.treatmentOf(pod, d); found {
-				if shared[t] == nil {
-					shared[t] = make([]Verdict, len(peers))
-				}
-				known, room = shared[t], c.simulation.roomPerSet()
+func (c comparison) judge(d direction, pods, peers []*party, record func(partyPair, rank)) {
+	s := c.simulation
+	classes := newPeerClasses(s.index, peers)
+	shared := map[treatment]*sharedVerdicts{}
+	for _, pod := range pods {
+		var known *sharedVerdicts
+		room := 0
+		if t, found := c.treatmentOf(pod, d); found {
+			if shared[t] == nil {
+				classOf, count := classes.under(s.rules.isolated[d][s.at])
+				shared[t] = &sharedVerdicts{classOf: classOf, byClass: make([]rank, count)}
+			}
+			known, room = shared[t], s.roomPerSet()
+		}
+
+		for i, peer := range peers {
+			if !c.explainer.covers(c.family, pod.unconstrained && peer.unconstrained) {
+				continue
 			}
 
-			for i, peer := range peers {
-				if !c.explainer.covers(c.family, pod.unconstrained && peer.unconstrained) {
-					continue
-				}
-
-				pair := partyPair{client: pod, server: peer}
-				if d == ingress {
-					pair = partyPair{client: peer, server: pod}
-				}
-
-				verdict := new(Verdict)
-				if known != nil && pod.mayShare(peer, room) {
-					verdict = &known[i]
-				}
-				if *verdict == "" {
-					*verdict = c.explainer.decide(evaluation{
-						direction: d, pod: pod.endpoint, peer: peer.endpoint, protocol: pair.server.protocol, port: pair.server.port,
-					}).Verdict
-				}
-				if !yield(pair, *verdict) {
-					return
-				}
+			pair := partyPair{client: pod, server: peer}
+			if d == ingress {
+				pair = partyPair{client: peer, server: pod}
 			}
+
+			verdict := new(rank)
+			if known != nil && pod.mayShare(peer, room) {
+				verdict = &known.byClass[known.classOf[i]]
+			}
+			if *verdict == 0 {
+				*verdict = c.explainer.decide(evaluation{
+					direction: d, pod: pod.endpoint, peer: peer.endpoint, protocol: pair.server.protocol, port: pair.server.port,
+				}).Verdict.rank()
+			}
+			record(pair, *verdict)
 		}
 	}
+}
+
+// sharedVerdicts has the verdicts of the pods with one treatment.
+type sharedVerdicts struct {
+	classOf []int  // see [peerClasses.under]
+	byClass []rank // 0: not judged yet
 }
 
 // A treatment is all that decides a pod's verdicts for other pods. Replicas usually share it.
