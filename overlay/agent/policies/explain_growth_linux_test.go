@@ -34,6 +34,8 @@ func (d *dump) add(version, kind, name, labels, rest string) {
 
 func appLabel(app any) string { return fmt.Sprintf(`"app":"%v"`, app) }
 
+func indexLabel(i int) string { return fmt.Sprintf(`%q:"%d"`, podIndexLabel, i) }
+
 func selecting(labels string) string { return `"podSelector":{"matchLabels":{` + labels + `}}` }
 
 func ipOf(first byte, node, host int) netip.Addr {
@@ -98,6 +100,11 @@ func fromBlock(i int) string {
 	return fmt.Sprintf(`{"from":[{"ipBlock":{"cidr":"%v/28"}}]}`, ipOf(100, i, 0))
 }
 
+// addPolicyOfReplica opens a pod of the StatefulSet db to the others, and to a client of its own.
+func addPolicyOfReplica(d *dump, i int) {
+	d.addPolicy(fmt.Sprint("db", i), indexLabel(i), fromApp("db")+","+fromApp(i))
+}
+
 // A growth adds objects to the Deployment web, and the pod api with a policy that allows web.
 type growth struct {
 	name     string
@@ -122,6 +129,9 @@ var growths = []growth{
 	}},
 	{name: "policies with ipBlocks", usual: 90, question: "web api 80", each: func(d *dump, i int) {
 		d.addPolicy(fmt.Sprint("client-", i), appLabel("api"), fromBlock(i))
+	}},
+	{name: "policies with ipBlocks and pods", usual: 40, question: "web api 80", each: func(d *dump, i int) {
+		d.addPolicy(fmt.Sprint("client-", i), appLabel("api"), fromBlock(i)+","+fromApp(i))
 	}},
 	{name: "idle policies", usual: 1000, question: "web api 80", each: func(d *dump, i int) {
 		d.addPolicy(fmt.Sprint("team", i, "/idle"), "", "")
@@ -162,7 +172,20 @@ var growths = []growth{
 		name: "replicas that policies name", usual: 10, question: "db db 80",
 		once: func(d *dump, n int) { d.addWorkload("StatefulSet", "db", n) },
 		each: func(d *dump, i int) {
-			d.addPolicy(fmt.Sprint("db", i), fmt.Sprintf(`%q:"%d"`, podIndexLabel, i), fromApp("db"))
+			d.addPolicy(fmt.Sprint("db", i), indexLabel(i), fromApp("db"))
+		},
+	},
+	{
+		name: "replicas with their own rules", usual: 40, question: "db db 80",
+		once: func(d *dump, n int) { d.addWorkload("StatefulSet", "db", n) },
+		each: addPolicyOfReplica,
+	},
+	{
+		name: "running replicas with their own rules", usual: 40, question: "db db 80",
+		once: func(d *dump, n int) { d.addWorkload("StatefulSet", "db", n) },
+		each: func(d *dump, i int) {
+			d.addPod(fmt.Sprint("db-", i), appLabel("db")+","+indexLabel(i))
+			addPolicyOfReplica(d, i)
 		},
 	},
 	{name: "Services", usual: 500, question: "web api 80", each: func(d *dump, i int) {
@@ -271,7 +294,10 @@ func BenchmarkExplainFiles(b *testing.B) {
 
 // Allocations do not depend on the machine's load. Work that is repeated for each pair of objects usually causes some.
 func TestExplainNeedsLinearMemory(t *testing.T) {
-	quick := []string{"two StatefulSets", "Deployment and StatefulSet", "replicas that policies name"}
+	quick := []string{
+		"two StatefulSets", "Deployment and StatefulSet", "replicas that policies name", "replicas with their own rules",
+		"policies with ipBlocks", "policies with ipBlocks and pods",
+	}
 	for _, g := range growths {
 		if !slices.Contains(quick, g.name) {
 			continue

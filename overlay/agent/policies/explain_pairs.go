@@ -245,7 +245,14 @@ func (in *inquiry) assumptions(p pair) (notes []string) {
 
 // warnOfAddresses warns if the verdicts depend on the guessed Pod CIDRs.
 func (in *inquiry) warnOfAddresses(verdicts func(pair) []policy.Verdict) {
-	if !slices.ContainsFunc(slices.Concat(in.clients, in.servers), func(p party) bool { return p.guessed }) {
+	parties := slices.Concat(in.clients, in.servers)
+	if !slices.ContainsFunc(parties, func(p party) bool { return p.guessed }) {
+		return
+	}
+
+	// Only an ipBlock or a networks peer tells the IPs of a pod apart.
+	onlyPods := !slices.ContainsFunc(parties, func(p party) bool { return p.pod == nil || p.pod.Spec.HostNetwork })
+	if onlyPods && !in.blocks.any {
 		return
 	}
 
