@@ -148,7 +148,7 @@ func (c *peerClasses) under(rules *chain) (classOf []int, count int) {
 	return classOf, count
 }
 
-// A peer's traits for a peer set are these bits. If the peer lacks an IP, they and the IP decide whether the set has it.
+// These bits are a peer's traits for a peer set. If it lacks an IP, they and the IP decide whether the set has it.
 const (
 	isSelected = 1 << iota // by its IP if it has one, and otherwise by its labels
 	hasNamedPort
