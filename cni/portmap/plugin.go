@@ -222,6 +222,11 @@ func del(ctx context.Context, r *request) error {
 			targets, _ = wantedTargets(r) // fails only for an invalid configuration
 		}
 
+		// Most nodes have no host ports, and their DELs need not queue for the lock.
+		if len(targets) == 0 && nat.LacksPortMap() {
+			return n.ports.DeleteWithoutTable(owner(r))
+		}
+
 		return n.changeLocked(ctx, func() error {
 			return errors.Join(n.ports.Delete(owner(r)), n.closeLoopback(), n.guardLoopback(targets))
 		})

@@ -174,3 +174,15 @@ func TestContainerWithoutPortsDoesNotLock(t *testing.T) {
 	defer unlock()
 	n.must(t, cni.CommandAdd, b)
 }
+
+func TestDelOnANodeWithoutPortsDoesNotLock(t *testing.T) {
+	t.Parallel()
+	n := newNode(t)
+	a := n.container(t, "a", "10.1.0.5/24")
+	n.must(t, cni.CommandAdd, a)
+
+	unlock, err := n.Lock(t.Context())
+	require.NoError(t, err)
+	defer unlock()
+	n.must(t, cni.CommandDel, a)
+}

@@ -53,7 +53,8 @@ func (p *PortMap) detectIPVS() error {
 		p.Sets[servicesSet(f)] = nft.Set{Type: nft.SetType{}.Of(f.Dest)}
 		first = append(first, nft.NewRule(skipServices, f.Only(), nft.In(servicesSet(f), f.Dest), nft.Return()))
 	}
-	p.Chains[hostPortsChain] = nft.Chain{Rules: append(first, p.Chains[hostPortsChain].Rules...)}
+	chains := p.withRules().Chains
+	chains[hostPortsChain] = nft.Chain{Rules: append(first, chains[hostPortsChain].Rules...)}
 	return nil
 }
 

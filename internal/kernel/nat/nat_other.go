@@ -85,6 +85,8 @@ func (p *PortMap) HasStale(Owner, func(Owner) bool, ...netip.Addr) (bool, error)
 
 func (p *PortMap) DeleteStale(Owner, func(Owner) bool, ...netip.Addr) error { return errUnsupported }
 
+func (p *PortMap) DeleteWithoutTable(Owner) error { return errUnsupported }
+
 func (p *PortMap) Has(Owner) (bool, error) { return false, errUnsupported }
 
 func (p *PortMap) Guard() error { return errUnsupported }

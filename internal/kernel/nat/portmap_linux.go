@@ -286,6 +286,11 @@ func (p *PortMap) Delete(o Owner) error {
 	return errors.Join(p.DeleteOwn(o), p.deleteReferencePorts(o))
 }
 
+// DeleteWithoutTable is Delete on a node that lacks the table. It leaves the table alone, and so needs no lock.
+func (p *PortMap) DeleteWithoutTable(o Owner) error {
+	return errors.Join(p.dropRecord(o.comment()), p.deleteReferencePorts(o))
+}
+
 // DeleteOwn is Delete without the mappings of the reference plugin.
 func (p *PortMap) DeleteOwn(o Owner) error {
 	if err := p.dropRecord(o.comment()); err != nil {

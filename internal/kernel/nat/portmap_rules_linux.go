@@ -20,15 +20,22 @@ const hostPortsChain = "hostports"
 // statusDNAT is the conntrack status bit IPS_DST_NAT of linux/netfilter/nf_conntrack_common.h.
 const statusDNAT = 1 << 5
 
-// layOut adds the sets and rules. The rules have the expressions that nft(8) writes for their text, so that CHECK still
-// finds them after an administrator has saved and restored the ruleset.
+// layOut adds the sets, and leaves the rules to [table.withRules].
 func (p *PortMap) layOut() {
 	p.Sets[openedSet] = nft.Set{Type: nft.SetType{}.Of(nft.InLink)}
+	for i, f := range ruleset.Families() {
+		p.families[i] = p.addPortSets(f)
+	}
+	p.addRules = p.addPortRules
+}
+
+// addPortRules adds the rules. They have the expressions that nft(8) writes for their text, so that CHECK still finds
+// them after an administrator has saved and restored the ruleset.
+func (p *PortMap) addPortRules() {
 	hostPorts, post := commonChains(p.Table,
 		nft.Begins(nft.Dest4, 127), nft.Is(nft.Dest6, netip.IPv6Loopback().AsSlice()...))
 
 	for i, f := range ruleset.Families() {
-		p.families[i] = p.addPortSets(f)
 		sets := p.families[i]
 		some := p.Chain("some"+f.Name, nft.Hook{})
 		answers := p.Chain("answers"+f.Name, nft.Hook{})

@@ -62,7 +62,7 @@ func (t *table) repair(h Host, needed bool) error {
 	var r repair
 	err := t.converge(func() (out, in []element, err error) {
 		if r, err = t.diff(h, needed); err == nil && r.rules {
-			err = t.Rewrite()
+			err = t.withRules().Rewrite()
 		}
 		t.added = append(t.added, r.lost...)
 		return r.dead, r.lost, err
@@ -102,7 +102,7 @@ func (t *table) diff(h Host, needed bool) (r repair, err error) {
 	r.lost = slices.DeleteFunc(r.lost, func(e element) bool { return len(others.overlapping(e)) > 0 })
 
 	if exists || needed || len(r.lost) > 0 {
-		inForce, err := t.InForce()
+		inForce, err := t.withRules().InForce()
 		r.rules = !inForce
 		return r, err
 	}

@@ -14,6 +14,10 @@ type table struct {
 	sets      []*set // of attachments
 	recordDir string // directory of the records; empty if none are kept
 
+	// addRules, if set, adds the rules to the layout when they are first needed. Building them takes longer than
+	// listing the sets, which is all that a pod without host ports needs.
+	addRules func()
+
 	// These are the changes of this handle.
 	created bool
 	added   []element // including those that already existed
@@ -49,6 +53,18 @@ func open(family byte, name string) (*table, error) {
 	conn, err := nft.Open(nil, family, name)
 	return &table{Table: ruleset.New(conn)}, err
 }
+
+// withRules returns the whole layout.
+func (t *table) withRules() *ruleset.Table {
+	if add := t.addRules; add != nil {
+		t.addRules = nil
+		add()
+	}
+	return t.Table
+}
+
+// Try is [ruleset.Table.Try].
+func (t *table) Try() error { return t.withRules().Try() }
 
 // Close closes the handle. The table stays. Close last, see [nft.Conn.Close].
 func (t *table) Close() { t.Conn.Close() }
@@ -97,7 +113,7 @@ func (t *table) Created() bool { return t.created }
 
 // checkRules returns an error unless the table has its rules, or the rules of an earlier release.
 func (t *table) checkRules() error {
-	name, err := t.DamagedChain()
+	name, err := t.withRules().DamagedChain()
 	if name == "" {
 		return err
 	}
@@ -112,12 +128,13 @@ func (t *table) ensureRules() error {
 		return err
 	}
 
-	if ruleset.Differing(t.Chains, rules) == "" {
-		if moved, err := t.MovedChains(); len(moved) == 0 {
+	layout := t.withRules()
+	if ruleset.Differing(layout.Chains, rules) == "" {
+		if moved, err := layout.MovedChains(); len(moved) == 0 {
 			return err
 		}
 	}
 
 	t.created = t.created || len(rules) == 0
-	return t.Rewrite()
+	return layout.Rewrite()
 }

@@ -70,7 +70,7 @@ func TestTry(t *testing.T) {
 func TestRulesWithoutCountersAreAcceptedAndReplaced(t *testing.T) {
 	onNewNode(t, func(table *table) {
 		old := map[string]nft.Chain{}
-		for name, chain := range table.Chains {
+		for name, chain := range table.withRules().Chains {
 			chain.Rules = slices.Clone(chain.Rules)
 			for i, r := range chain.Rules {
 				chain.Rules[i] = r.Uncounted()
@@ -106,7 +106,7 @@ func TestReleasedRulesAreAcceptedAndReplaced(t *testing.T) {
 	}))
 	for _, current := range []bool{false, true} {
 		require.NoError(t, p.Check(owner, target))
-		inForce, err := p.InForce()
+		inForce, err := p.withRules().InForce()
 		require.NoError(t, err)
 		require.Equal(t, current, inForce)
 		require.NoError(t, p.ensureRules())
