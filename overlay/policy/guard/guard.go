@@ -17,6 +17,7 @@ type Guard struct {
 	Audit bool
 
 	keepers sync.Map // the *nft.Keeper values of Watch, keyed by Link.Bridged
+	layouts sync.Map // the tables without a connection, keyed by layoutKey
 }
 
 // A Link is the host end of a pod's link.

@@ -107,12 +107,28 @@ func (g *Guard) withTable(bridged bool, do func(*table) error) error {
 		if k, ok := g.keepers.Load(bridged); ok {
 			k.(*nft.Keeper).Adopt(conn)
 		}
-		err = do(newTable(conn, bridged, g.Audit))
+		err = do(g.tableOn(conn, bridged))
 	}
 	if err != nil {
 		return fmt.Errorf("maintain the anti-spoofing rules: %w", err)
 	}
 	return nil
+}
+
+type layoutKey struct{ bridged, audit bool }
+
+// tableOn returns a table with a connection. It builds the rules only once, because each new pod waits for this.
+func (g *Guard) tableOn(conn *nft.Conn, bridged bool) *table {
+	key := layoutKey{bridged, g.Audit}
+	known, ok := g.layouts.Load(key)
+	if !ok {
+		known = newTable(nil, bridged, g.Audit)
+		g.layouts.Store(key, known)
+	}
+
+	layout := *known.(*table).Table
+	layout.Conn = conn
+	return &table{Table: &layout, bridged: bridged}
 }
 
 // ignoreUnsupported returns nil if err says that the kernel lacks nftables, because such a kernel has no rules either.
