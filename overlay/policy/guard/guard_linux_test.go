@@ -192,6 +192,10 @@ func (r *fixture) requireRestricted() {
 		"redirect": icmp(linkLocal, 137, own6),
 		"tag":      tagged(unix.ETH_P_8021Q, ipv4(other4)), "tag with its address": tagged(unix.ETH_P_8021Q, ipv4(own4)),
 		"two tags": tagged(unix.ETH_P_8021AD, tagged(unix.ETH_P_8021Q, data6(other6))),
+
+		"service tag with its address": tagged(unix.ETH_P_8021AD, ipv4(own4)),
+		"tag with its IPv6 address":    tagged(unix.ETH_P_8021Q, data6(own6)),
+		"tag with its ARP":             tagged(unix.ETH_P_8021Q, arp(own4)),
 	} {
 		r.passes(false, f, what)
 	}
