@@ -109,8 +109,10 @@ func (t *Table) layOut(ranges []netip.Prefix) {
 
 	// The anti-spoofing rules of policies go first, so that they can name a pod.
 	all := t.Chain("prerouting", nft.Filter(nft.Prerouting, ruleset.PriorityRaw+1))
-	all.Rule("TCP to UDP, which is most traffic",
-		nft.Between(nft.Protocol, []byte{unix.IPPROTO_TCP}, []byte{unix.IPPROTO_UDP}), nft.Accept())
+
+	// Most frames leave here. The kernel tests for equality much faster than for a range.
+	all.Rule("TCP", nft.Is(nft.Protocol, unix.IPPROTO_TCP), nft.Accept())
+	all.Rule("UDP", nft.Is(nft.Protocol, unix.IPPROTO_UDP), nft.Accept())
 	all.Rule("ports of pods", nft.Is(nft.InGroup, binary.NativeEndian.AppendUint32(nil, Group)...),
 		nft.In(portSet, nft.InLink), nft.Goto(pods.Name))
 }
