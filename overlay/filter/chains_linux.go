@@ -152,10 +152,10 @@ func (t *table) skipTracking(prerouting, output ruleset.Chain) {
 		for i, f := range ruleset.Families() {
 			if !t.config.trackInput && own.IsValid() && ruleset.FamilyOf(own) == i {
 				toNode := slices.Concat(inGroup(nodeGroup, f, f.Source), nft.Is(f.Dest, own.AsSlice()...))
-				prerouting.Rule(comment, u.packets(), toNode, nft.NoTrack())
+				prerouting.Rule(comment, u.regularPackets(), toNode, nft.NoTrack())
 			}
 			if !t.config.trackOutput {
-				output.Rule(comment, u.packets(), inGroup(nodeGroup, f, f.Dest), nft.NoTrack(), nft.Accept())
+				output.Rule(comment, u.regularPackets(), inGroup(nodeGroup, f, f.Dest), nft.NoTrack(), nft.Accept())
 			}
 		}
 	}
@@ -311,6 +311,15 @@ func (u tunnelID) packets() nft.Expr {
 		return u.toPort()
 	}
 	return slices.Concat(u.toPort(), nft.Is(nft.VNI, u.vni()...))
+}
+
+// regularPackets is like packets, but also requires that the reserved byte after the VNI is zero, because the kernel
+// loads four bytes faster than three. A sender can choose that byte, so no rule that drops may use this match.
+func (u tunnelID) regularPackets() nft.Expr {
+	if u.Protocol != 0 || u.VNI == 0 {
+		return u.packets()
+	}
+	return slices.Concat(u.toPort(), nft.Begins(nft.VNI, append(u.vni(), 0)...))
 }
 
 // vni returns the VNI's three bytes as they appear in the VXLAN header.

@@ -297,6 +297,9 @@ func TestPodsDoNotSendTunnelPacketsOutside(t *testing.T) {
 	for _, addr := range []string{outside4, outside6} {
 		tunnel, other := listen(t, s.outside, addr, 4789), listen(t, s.outside, addr, 4790)
 		send(t, s.a.pod, addr, 4789, frame(s.b, 5000, 9, "x"))
+		irregular := frame(s.b, 5000, 9, "x")
+		irregular[7] = 1 // the reserved byte after the VNI, which a receiver may ignore
+		send(t, s.a.pod, addr, 4789, irregular)
 		send(t, s.a.pod, addr, 4790, []byte("x"))
 		_, err := other.Read(make([]byte, 8))
 		require.NoError(t, err)

@@ -105,8 +105,9 @@ func (t *table) redirectable() []tunnelID {
 // either delivers the packet or passes it to the output hook. kube-proxy has it keep conntrack entries.
 func (t *table) excludeRedirected(output, through, lastInput ruleset.Chain) {
 	for _, u := range t.redirectable() {
-		redirected := slices.Concat(u.packets(),
-			nft.Is(nft.Direction, 0), nft.IsNot(nft.OriginalPort, portBytes(u.Port)...))
+		// The direction comes first, because the tunnel's own packets are usually untracked, and so have none.
+		redirected := slices.Concat(nft.Is(nft.Direction, 0), u.packets(),
+			nft.IsNot(nft.OriginalPort, portBytes(u.Port)...))
 		lastInput.Rule(dropRedirected, redirected, nft.Drop())
 
 		f := ruleset.Families()[ruleset.FamilyOf(t.config.address)]

@@ -24,6 +24,10 @@ const (
 	unknownSourcesSet = "strangers"       // with a family; the kernel adds the sources of dropped packets
 )
 
+// maxNodes limits the IPv4 addresses of nodes. Each tunnel packet is looked up three times in their set, and the kernel
+// has a faster kind of set for keys of four bytes if it knows the size. An existing set keeps its kind.
+const maxNodes = 1<<16 - 1
+
 func groups() []group { return []group{blockGroup, podGroup, nodeGroup, exemptGroup} }
 
 // set returns the name of the group's set for a family.
@@ -40,6 +44,8 @@ func newTable(conn *nft.Conn, c tableConfig) *table {
 		}
 		t.Sets[unknownSourcesSet+f.Name] = recentSources(f)
 	}
+	ipv4 := ruleset.Families()[0]
+	t.Sets[nodeGroup.set(ipv4)] = nft.Set{Type: nft.SetType{Size: maxNodes}.Of(ipv4.Source)}
 	t.Sets[uplinksSet] = nft.Set{Type: nft.SetType{}.Of(nft.InLink)}
 	t.Sets[learnedSet] = nft.Set{Type: nft.SetType{Timeout: learnedTime, Size: maxLearned}.Of(nft.InLink)}
 
