@@ -52,11 +52,24 @@ func (w chainWriter) addAllowRules(c, before *chain, suffix string, then nft.Exp
 	}
 
 	return w.add(c.name+suffix, func() (rules []nft.Rule) {
-		for _, g := range c.allowRules {
+		for _, g := range w.rangesLast(c.allowRules) {
 			rules = append(rules, w.matchRules(g, listOf(c.policies[g], 96)+": allow"+g.ports(), then)...)
 		}
 		return append(rules, rest...)
 	})
+}
+
+// rangesLast moves the rules whose peers are ranges to the end, because a lookup in ranges is the most expensive.
+func (w chainWriter) rangesLast(all []allowRule) []allowRule {
+	var others, ranges []allowRule
+	for _, g := range all {
+		if g.set != "" && w.rules.sets[g.set].query == nil {
+			ranges = append(ranges, g)
+		} else {
+			others = append(others, g)
+		}
+	}
+	return append(others, ranges...)
 }
 
 // addLayers adds the chains of a pod with cluster policies. A tier's chain returns unless it reaches a verdict.

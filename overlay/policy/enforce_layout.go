@@ -22,6 +22,7 @@ const (
 	statusSNAT     = 1 << 4
 	statusDNAT     = 1 << 5
 
+	packetHost      = 0
 	packetBroadcast = 1
 	packetMulticast = 2
 
@@ -127,6 +128,8 @@ type layout struct {
 	lacks lack     // the features that the kernel lacks; known only once it has refused a table
 	ipvs  ipvsMode // only desired
 
+	bounds [directions]bounds // only desired
+
 	rules    *Rules // nil if observed
 	revision uint64 // 0 if observed
 }
@@ -184,14 +187,23 @@ func (l layout) next(r *Rules, c Config) layout {
 		},
 	}
 
+	for d := range directions {
+		n.bounds[d] = boundsOf(r.isolated[d])
+	}
+	sameBounds := l // the source of the chains whose rules contain the bounds
+	if n.bounds != l.bounds {
+		sameBounds = layout{}
+	}
+
 	add := func(name string, build func() nft.Chain) { n.addChain(l, name, build) }
 	for _, w := range packetPaths() {
-		add(w.String(), func() nft.Chain { return w.fixedChain(c) })
+		n.addChain(sameBounds, w.String(), func() nft.Chain { return w.fixedChain(c, n.bounds[w.direction]) })
 		chainWriter{packetPath: w, layout: n, last: l}.addAll()
 	}
+	add(multicast, multicastChain)
 	add(anonymous, func() nft.Chain { return anonymousChain(c) })
 	if !c.SkipOwnNode && len(r.isolated[egress]) > 0 {
-		add("to_node", func() nft.Chain { return inputChain(c) })
+		n.addChain(sameBounds, "to_node", func() nft.Chain { return inputChain(c, n.bounds[egress]) })
 		add(toNodeAfterSNAT, func() nft.Chain {
 			return nft.Chain{Rules: packetPath{direction: egress, afterSNAT: true}.inputRules(c)}
 		})
@@ -294,35 +306,51 @@ func acceptRelated() []nft.Rule {
 
 // fixedChain returns the chain that sees every forwarded packet of the path. A packet must be accepted by the chains of
 // both directions.
-func (w packetPath) fixedChain(c Config) nft.Chain {
+func (w packetPath) fixedChain(c Config, b bounds) nft.Chain {
+	verdicts := append(w.acceptOutside(b, families()...), w.verdicts(c)...)
 	if w.replies {
-		return nft.Chain{Rules: w.verdicts(c)}
+		return nft.Chain{Rules: verdicts}
 	}
 
 	replies := packetPath{direction: w.direction, replies: true}
 	rules := []nft.Rule{rule("replies", nft.Goto(replies.String()), isReply())}
 	if w.direction == ingress {
 		// The cheap tests come first, so unicast IPv4 skips the set lookup. Its addresses always identify the pods.
-		closed := nft.In(closedBridges, nft.OutLink)
 		rules = append(rules,
-			rule("routed broadcast and multicast", nft.Drop(), isMulticast(), nft.In(enforcedBridges, nft.OutLink),
-				nft.NotIn(bridges, nft.InLink)),
-			rule("bridges without known ports", nft.Goto(anonymous), isMulticast(), closed),
-			rule("bridges without known ports", nft.Goto(anonymous), isIPv6(), closed))
+			rule("packets that may be multicast", nft.Jump(multicast), nft.IsNot(nft.PacketType, packetHost)),
+			checkClosedBridge(isIPv6()))
 	}
 
 	rules = append(rules, w.checkPickUp())
-	return nft.Chain{Rules: append(rules, w.verdicts(c)...)}
+	return nft.Chain{Rules: append(rules, verdicts...)}
 }
 
-// verdicts returns the rules that decide by the local pod's IP. The most frequent outcomes come first.
+// multicast is the name of multicastChain.
+const multicast = "multicast"
+
+// multicastChain judges the broadcast and multicast packets that the table of ports cannot, and returns for all others.
+func multicastChain() nft.Chain {
+	return nft.Chain{Rules: []nft.Rule{
+		rule("routed broadcast and multicast", nft.Drop(), isMulticast(), nft.In(enforcedBridges, nft.OutLink),
+			nft.NotIn(bridges, nft.InLink)),
+		checkClosedBridge(isMulticast()),
+	}}
+}
+
+// checkClosedBridge returns the rule that leads the matching packets to anonymousChain, if their bridge needs it.
+func checkClosedBridge(packets nft.Expr) nft.Rule {
+	return rule("bridges without known ports", nft.Goto(anonymous), packets, nft.In(closedBridges, nft.OutLink))
+}
+
+// verdicts returns the rules that decide by the local pod's IP. The allowed packets of isolated pods need the fewest
+// lookups, because most others have left at an earlier rule.
 //
 // The drop is here and has its own set, instead of ending each pod's chain. A packet that is in the hook during a
 // commit may miss a replaced element of the verdict map, or find the new chain still empty.
 func (w packetPath) verdicts(c Config) (rules []nft.Rule) {
 	for _, f := range families() {
 		pod, _ := w.ends(f)
-		rules = append(rules, w.notIsolated(f), rule("exceptions of the pod", nft.VerdictMap(f.chains(w), pod), f.only))
+		rules = append(rules, rule("exceptions of the pod", nft.VerdictMap(f.chains(w), pod), f.only), w.notIsolated(f))
 	}
 
 	rules = append(rules, w.denialRules(c, w.unenforced)...)
@@ -361,9 +389,12 @@ const (
 )
 
 // inputChain applies egress policies to packets addressed to the node itself. A host's SNAT rule must not hide a pod.
-func inputChain(c Config) nft.Chain {
+func inputChain(c Config, b bounds) nft.Chain {
+	w := packetPath{direction: egress}
 	translated := rule("translated sources", nft.Goto(toNodeAfterSNAT), nft.Has(nft.Status, statusSNAT))
-	rules := append([]nft.Rule{translated}, packetPath{direction: egress}.inputRules(c)...)
+	shortcut := w.acceptOutside(b, families()[0]) // an IPv6 source may be the link-local address of an isolated pod
+
+	rules := slices.Concat([]nft.Rule{translated}, shortcut, w.inputRules(c))
 	return nft.Chain{Hook: nft.Filter(nft.Input, afterIPVS), Rules: rules}
 }
 
@@ -374,7 +405,7 @@ func (w packetPath) inputRules(c Config) []nft.Rule {
 
 	return slices.Concat(
 		[]nft.Rule{
-			// A shortcut for traffic such as the tunnel's. It is IPv4 only, because an IPv6 source may be link-local.
+			// A shortcut for most other traffic. It is IPv4 only, because an IPv6 source may be link-local.
 			w.notIsolated(families()[0]),
 			rule("connections of the node", nft.Accept(), isReply()),
 			acceptDiscovery(isIPv6(), routerSolicitation),
