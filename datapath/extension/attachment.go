@@ -308,7 +308,8 @@ func (a *attachment) update(ctx context.Context) error {
 	return err
 }
 
-// publishStatus sets the status. It emits an event if the state or generation has changed, or an error has appeared.
+// publishStatus sets the status. It emits an event if the state, the generation or the state of an extension has
+// changed, or an error has appeared.
 func (a *attachment) publishStatus(err error) {
 	a.err = err
 	s := AttachmentStatus{Name: a.name, State: Recovered, Err: err, Lost: a.lost(), Ignored: a.ignored}
@@ -340,7 +341,10 @@ func (a *attachment) publishStatus(err error) {
 	})
 
 	newError := s.Err != nil && before.Err == nil
-	if s.State != before.State || s.Generation != before.Generation || newError {
+	sameUses := slices.EqualFunc(s.Extensions, before.Extensions, func(u, v Use) bool {
+		return u.Name == v.Name && u.State == v.State
+	})
+	if s.State != before.State || s.Generation != before.Generation || !sameUses || newError {
 		a.host.emit(Event{Reason: Changed, State: s.State, Attachment: a.name, Err: s.faults()})
 	}
 }

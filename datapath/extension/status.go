@@ -108,8 +108,8 @@ const (
 	Repaired     Reason = "repaired" // Err is the fault that the host has found
 )
 
-// Event is a change of the health of an extension, or of the state or generation of an attachment.
-// For an event about a source or Options.Root, both Extension and Attachment are empty.
+// Event is a change of the health of an extension, or of an attachment: its state, its generation, or the state of an
+// extension in it. For an event about a source or Options.Root, both Extension and Attachment are empty.
 type Event struct {
 	Reason                Reason
 	State                 State // with Changed

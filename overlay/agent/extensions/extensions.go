@@ -121,6 +121,7 @@ type Host struct {
 	list    extension.Source
 	adviser adviser
 	moved   chan struct{} // the devices may have changed
+	changed chan struct{} // the list of extensions or the status of the host has changed
 	tried   chan struct{} // closed when the first host runs or has failed
 
 	own        ownCode // set by start
@@ -147,7 +148,7 @@ func New(o Options) *Host {
 
 	x := &Host{
 		opts: o, points: "pod,overlay,device",
-		moved: make(chan struct{}, 1), tried: make(chan struct{}), shared: newSharedMaps(),
+		moved: make(chan struct{}, 1), changed: make(chan struct{}, 1), tried: make(chan struct{}), shared: newSharedMaps(),
 	}
 	if len(o.Points) > 0 {
 		x.points = text.Cell(o.Points)

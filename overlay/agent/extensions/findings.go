@@ -9,6 +9,7 @@ import (
 	"maps"
 	"os"
 	"path/filepath"
+	"reflect"
 	"slices"
 	"strconv"
 	"strings"
@@ -105,18 +106,23 @@ func (x *Host) firstRefusal() reconcile.Findings {
 	return found[:min(len(found), 1)]
 }
 
-// followHazards polls for reasons why hooks may not run even though they loaded successfully.
+// followHazards polls for reasons why hooks may not run even though they loaded successfully. It also notices
+// the changes of the host's status that have no event, such as another reason for the same failure.
 func (x *Host) followHazards(ctx context.Context, host *extension.Host) {
 	idle, bare := idleness{}, bareLinks{}
+	var last extension.Status
 	for {
 		x.node.Warn(programsDir, x.restoreMaps(ctx))
 		s := host.Status()
 		found := slices.Concat(idle.findings(s, x.places(), time.Now()), x.lostEntrypoints(s),
 			x.podsWithoutHooks(ctx, s, bare), x.programAhead(s), x.ownCgroup(), x.bandwidthConflict(x.node.Conflist()),
 			x.emptiedMaps())
-		if before := x.hazards.Swap(&found); before == nil || !slices.Equal(*before, found) {
-			x.node.Refresh()
+
+		before := x.hazards.Swap(&found)
+		if before == nil || !slices.Equal(*before, found) || !reflect.DeepEqual(s, last) {
+			wait.Notify(x.changed)
 		}
+		last = s
 
 		if !wait.Sleep(ctx, status.QuickRetry) {
 			return

@@ -6,8 +6,10 @@ import (
 	"fmt"
 	"io/fs"
 	"log/slog"
+	"reflect"
 	"slices"
 	"sync"
+	"sync/atomic"
 	"time"
 
 	"github.com/cnikit/cnikit/datapath/attach"
@@ -27,10 +29,16 @@ type recordingSource struct {
 
 // Run implements [extension.Source].
 func (s recordingSource) Run(ctx context.Context, deliver func([]extension.Extension)) error {
+	var delivered atomic.Bool // the first list of a run ends the warning about the last run's failure
 	err := s.Source.Run(ctx, func(list []extension.Extension) {
-		s.host.registered.Store(&list)
+		list = slices.Clone(list) // the source may reuse it
+		before := s.host.registered.Swap(&list)
 		deliver(list)
-		s.host.node.Refresh()
+
+		// A source that polls repeats its list several times a second.
+		if !delivered.Swap(true) || !reflect.DeepEqual(*before, list) {
+			wait.Notify(s.host.changed)
+		}
 	})
 	if err == nil || errors.As(err, new(reconcile.Finding)) {
 		return err
@@ -68,7 +76,7 @@ func (x *Host) run(ctx context.Context) error {
 	host, err := extension.NewHost(extension.Options{
 		Root: x.opts.BPFDir, Sources: []extension.Source{x.list}, Limits: extension.Limits{MapBytes: x.opts.MapMiB << 20},
 		Log:     slog.New(advisedLog{x.config.Log.Handler(), x.adviser}),
-		OnEvent: func(extension.Event) { x.node.Refresh() },
+		OnEvent: func(extension.Event) { wait.Notify(x.changed) },
 	})
 	if err != nil {
 		return err
@@ -76,6 +84,8 @@ func (x *Host) run(ctx context.Context) error {
 
 	var running sync.WaitGroup
 	defer running.Wait()
+	running.Go(func() { followChanges(ctx, x.changed, x.node.Refresh) })
+
 	failing, recovered := context.WithCancel(ctx)
 	defer recovered()
 	tried := sync.OnceFunc(func() {
@@ -110,6 +120,23 @@ func (x *Host) run(ctx context.Context) error {
 		return nodehost.Watch(ctx, func() { wait.Notify(x.moved) })
 	})
 	return nil
+}
+
+// refreshPause is the least time between two refreshes for changes of the host. A refresh looks at the whole node, and
+// a restart or a new extension changes each pod.
+const refreshPause = 250 * time.Millisecond
+
+// followChanges calls refresh at once for a change, and once for all that follow within refreshPause.
+func followChanges(ctx context.Context, changed <-chan struct{}, refresh func()) {
+	for {
+		select {
+		case <-ctx.Done():
+			return
+		case <-changed:
+			refresh()
+			wait.Sleep(ctx, refreshPause)
+		}
+	}
 }
 
 // runHost runs the extension host until ctx ends. It returns a failure as a finding that says what stops working.
