@@ -7,7 +7,6 @@ import (
 	"slices"
 
 	"github.com/cilium/ebpf"
-	"github.com/vishvananda/netlink"
 	"golang.org/x/sys/unix"
 
 	"github.com/cnikit/cnikit/datapath/internal/bpf"
@@ -40,51 +39,50 @@ func (l list) ahead(name string) ([]Program, error) {
 		return nil, err
 	}
 
-	all, err := neighbors(entries)
-	first := slices.IndexFunc(all, func(n neighbor) bool { return n.Name == name })
-	return programsOf(all[:max(first, 0)]), err
+	all, err := lookUp(entries, programOf)
+	first := slices.IndexFunc(all, func(p Program) bool { return p.Name == name })
+	return all[:max(first, 0)], err
 }
 
 // ahead includes the TCX list, which the kernel runs before all filters.
 func (s filterSite) ahead(name string) ([]Program, error) {
-	entries, err := s.entries()
-	if err != nil {
-		return nil, err
-	}
-	if own, err := neighbors(entries); err != nil || len(own) == 0 || own[0].Name != name {
-		return nil, err
-	}
-
-	entries, err = TCX{Egress: s.point.Egress}.list(s.device).entries()
-	if except(err, errors.ErrUnsupported) != nil {
-		return nil, err
-	}
-	ahead, err := neighbors(entries)
-	if err != nil {
-		return nil, err
-	}
-
 	filters, err := s.filters()
 	if err != nil {
 		return nil, err
 	}
-	for _, f := range filters {
-		if f.Attrs().Priority == s.attrs().Priority && f.Attrs().Handle == s.attrs().Handle {
-			break
-		}
+	listed, err := TCX{Egress: s.point.Egress}.list(s.device).entries()
+	if except(err, errors.ErrUnsupported) != nil {
+		return nil, err
+	}
 
-		n := neighbor{Program: Program{Name: f.Type()}}
-		if filter, ok := f.(*netlink.BpfFilter); ok && filter.Id != 0 {
-			if n, err = neighborOf(ebpf.ProgramID(filter.Id)); errors.Is(err, fs.ErrNotExist) {
+	own, err := s.find(filters)
+	if own < 0 {
+		return nil, err
+	}
+	if own == 0 && len(listed) == 0 {
+		return nil, nil
+	}
+	if p, err := programOf(filters[own].program); err != nil || p.Name != name {
+		return nil, except(err, fs.ErrNotExist)
+	}
+
+	ahead, err := lookUp(listed, programOf)
+	if err != nil {
+		return nil, err
+	}
+	for _, f := range filters[:own] {
+		p := Program{Name: f.kind}
+		if f.program != 0 {
+			if p, err = programOf(f.program); errors.Is(err, fs.ErrNotExist) {
 				continue
 			} else if err != nil {
 				return nil, err
 			}
 		}
-		ahead = append(ahead, n)
+		ahead = append(ahead, p)
 	}
 
-	return slices.Compact(programsOf(ahead)), nil // a u32 filter has several entries
+	return slices.Compact(ahead), nil // a u32 filter has several entries
 }
 
 // neighbor is a program with both names under which tools list it. They differ for a program of Cilium with a datapath
@@ -96,11 +94,11 @@ type neighbor struct {
 
 func (n neighbor) is(name string) bool { return n.Name == name || n.function == name }
 
-// neighbors looks up the entries' names. It omits programs that were unloaded in the meantime.
-func neighbors(entries []entry) (all []neighbor, err error) {
+// lookUp looks up the entries' names with programOf or neighborOf. It omits programs that were unloaded in the meantime.
+func lookUp[T any](entries []entry, read func(ebpf.ProgramID) (T, error)) (all []T, err error) {
 	for _, e := range entries {
-		if n, err := neighborOf(e.program); err == nil {
-			all = append(all, n)
+		if found, err := read(e.program); err == nil {
+			all = append(all, found)
 		} else if !errors.Is(err, fs.ErrNotExist) {
 			return nil, err
 		}
@@ -108,8 +106,22 @@ func neighbors(entries []entry) (all []neighbor, err error) {
 	return all, nil
 }
 
-// neighborOf reads both names of a loaded program. The kernel's name comes from the raw bpf_prog_info, because
-// cilium/ebpf may report the function's name instead.
+// programOf reads the kernel's name of a loaded program. It comes from the raw bpf_prog_info, because cilium/ebpf may
+// report the function's name instead, and also reads the program's code and a file in /proc.
+func programOf(id ebpf.ProgramID) (Program, error) {
+	p, err := ebpf.NewProgramFromID(id)
+	if err != nil {
+		return Program{}, err
+	}
+	defer func() { _ = p.Close() }()
+
+	const nameOffset = 64 // in struct bpf_prog_info
+	raw := make([]byte, nameOffset+unix.BPF_OBJ_NAME_LEN)
+	err = bpf.Info(p, raw)
+	return Program{ID: id, Name: unix.ByteSliceToString(raw[nameOffset:])}, err
+}
+
+// neighborOf reads both names of a loaded program.
 func neighborOf(id ebpf.ProgramID) (neighbor, error) {
 	p, err := ebpf.NewProgramFromID(id)
 	if err != nil {
@@ -122,16 +134,6 @@ func neighborOf(id ebpf.ProgramID) (neighbor, error) {
 		return neighbor{}, err
 	}
 
-	const nameOffset = 64 // in struct bpf_prog_info
-	raw := make([]byte, nameOffset+unix.BPF_OBJ_NAME_LEN)
-	err = bpf.Info(p, raw)
-	program := Program{ID: id, Name: unix.ByteSliceToString(raw[nameOffset:])}
+	program, err := programOf(id)
 	return neighbor{Program: program, function: naming.Kernel(info.Name)}, err
-}
-
-func programsOf(all []neighbor) (programs []Program) {
-	for _, n := range all {
-		programs = append(programs, n.Program)
-	}
-	return programs
 }

@@ -24,7 +24,7 @@ func (p *place) keepsPosition(g *Generation, l list, entries []entry) (bool, err
 		return true, nil
 	}
 
-	passed, err := neighbors(entries[present:wanted])
+	passed, err := lookUp(entries[present:wanted], neighborOf)
 	for _, n := range passed {
 		if !n.is(l.after) && !p.attachment.hasProgram(n.ID) {
 			return true, fmt.Errorf("the anchor now comes after %q, which could keep %q from running: "+

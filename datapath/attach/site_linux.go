@@ -53,9 +53,11 @@ func visit(p Point, fn func(site) error) error {
 	case Netkit:
 		return withDevice(p.NetNS, p.Interface, func(d device) error { return p.list(d).visit(fn) })
 	case Clsact:
-		return withNetlink(p.NetNS, p.Interface, func(d device, conn *nl.Conn) error { return fn(filterSite{p, d, conn}) })
+		return withDevice(p.NetNS, p.Interface, func(d device) error { return fn(filterSite{p, d}) })
 	case XDP:
-		return withNetlink(p.NetNS, p.Interface, func(d device, conn *nl.Conn) error { return fn(xdpSite{p, d, conn}) })
+		return withDevice(p.NetNS, p.Interface, func(d device) error {
+			return withConn(func(conn *nl.Conn) error { return fn(xdpSite{p, d, conn}) })
+		})
 	case Cgroup:
 		return p.visit(fn)
 	case TailCall:
@@ -103,16 +105,14 @@ func withDevice(path string, index int, fn func(device) error) error {
 	return ns.Do(run)
 }
 
-// withNetlink is withDevice with a netlink connection.
-func withNetlink(path string, index int, fn func(device, *nl.Conn) error) error {
-	return withDevice(path, index, func(d device) error {
-		conn, err := nl.Open()
-		if err != nil {
-			return err
-		}
-		defer conn.Close()
-		return fn(d, conn)
-	})
+// withConn calls fn with a netlink connection in the thread's namespace, which [visit] makes that of the point.
+func withConn(fn func(*nl.Conn) error) error {
+	conn, err := nl.Open()
+	if err != nil {
+		return err
+	}
+	defer conn.Close()
+	return fn(conn)
 }
 
 func namespaceCookie() (uint64, error) {
@@ -169,10 +169,10 @@ func programsAt(s site) ([]Program, error) {
 			return nil, err
 		}
 
-		all, err := neighbors(entries)
+		all, err := lookUp(entries, programOf)
 		// A classic BPF filter has no program ID and never resolves, so also stop when the entries no longer change.
 		if err != nil || len(all) == len(entries) || slices.Equal(entries, before) {
-			return programsOf(all), err
+			return all, err
 		}
 		before = entries
 	}

@@ -138,7 +138,7 @@ func (l list) index(entries []entry) (int, error) {
 		return len(entries), nil
 	}
 
-	all, err := neighbors(entries)
+	all, err := lookUp(entries, neighborOf)
 	isAnchor := func(n neighbor) bool { return n.is(name) }
 	switch {
 	case err != nil:
