@@ -37,8 +37,11 @@ type Attachment struct {
 	// the host attaches the programs to the new one.
 	Points attach.Points
 
-	Plan datapath.Options   // the host sets Features and WithoutRefused
-	Load attach.LoadOptions // Fresh applies only to the first load
+	Plan datapath.Options // the host sets Features and WithoutRefused
+
+	// Load.Fresh applies only to the first load. The host closes the collection of a Loader after the load; use
+	// [Host.Collection] to reach its programs and maps.
+	Load attach.LoadOptions
 }
 
 // check refuses an attachment that could not load, whatever the extensions answer.
@@ -150,20 +153,16 @@ func (h *Host) Detach(ctx context.Context, name string) error {
 	})
 }
 
-// Collection returns the variables and clones of the programs and maps that run, which the caller closes. A map keeps
-// its data when hooks change, by the rules of [attach.Attachment.Load]. If the attachment does not have programs, the
-// error matches [fs.ErrNotExist].
+// Collection returns the variables and new handles of the programs and maps that run, which the caller closes. A map
+// keeps its data when hooks change, by the rules of [attach.Attachment.Load]. If the attachment does not have programs,
+// the error matches [fs.ErrNotExist].
 func (h *Host) Collection(ctx context.Context, name string) (*ebpf.Collection, error) {
-	c := &ebpf.Collection{}
+	var c *ebpf.Collection
 	err := h.do(ctx, "read", name, func(_ context.Context, a *attachment) (err error) {
 		if a.active() == nil {
 			return fs.ErrNotExist
 		}
-
-		c.Variables = maps.Clone(a.active().Collection.Variables)
-		if c.Programs, err = cloneAll(a.active().Collection.Programs); err == nil {
-			c.Maps, err = cloneAll(a.active().Collection.Maps)
-		}
+		c, err = a.activeIDs().openCollection()
 		return err
 	})
 	if err != nil {

@@ -7,6 +7,8 @@ import (
 	"slices"
 	"time"
 
+	"github.com/cilium/ebpf"
+
 	"github.com/cnikit/cnikit/datapath"
 	"github.com/cnikit/cnikit/datapath/attach"
 )
@@ -26,6 +28,7 @@ type attachment struct {
 
 	// Only the goroutine uses these fields.
 	kernel    *attach.Attachment
+	ids       objectIDs      // see activeIDs
 	want      *Attachment    // nil before Attach
 	requested bool           // want has not been loaded yet
 	uses      map[string]use // by extension name
@@ -200,7 +203,12 @@ func (a *attachment) recover(ctx context.Context) error {
 		return a.close()
 	}
 
-	ids, err := boundEntries(a.active())
+	var ids []string
+	err := a.activeIDs().withBinding(func(m *ebpf.Map) (err error) {
+		ids, err = boundEntries(m)
+		return err
+	})
+
 	uses := map[string]use{}
 	for _, id := range ids {
 		if e := a.host.cache.find(func(e *entry) bool { return e.id == id }); e != nil {

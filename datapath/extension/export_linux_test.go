@@ -1,6 +1,12 @@
 package extension
 
-import "github.com/cilium/ebpf"
+import (
+	"math"
+	"testing"
+
+	"github.com/cilium/ebpf"
+	"github.com/stretchr/testify/require"
+)
 
 // OwnMaps returns the maps that a server would give to the programs for slots. It needs no kernel with freplace.
 func OwnMaps(s Server) (map[string]*ebpf.Map, error) {
@@ -15,4 +21,12 @@ func OwnMaps(s Server) (map[string]*ebpf.Map, error) {
 	}
 	defer own.handover.Close()
 	return own.maps, own.handover.CatchUp()
+}
+
+// HoldPins holds the pins of a directory until the test ends, and returns the full and the quick check of them.
+func HoldPins(t *testing.T, dir string) (restore func() (bool, error), untouched func() bool) {
+	pins, err := holdPins(dir, math.MaxInt)
+	require.NoError(t, err)
+	t.Cleanup(pins.close)
+	return pins.restore, pins.untouched
 }

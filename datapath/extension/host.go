@@ -32,6 +32,7 @@ import (
 //     the extension's report (report.go). A new connection is a new session, so a restart makes the host ask again.
 //   - One for each attachment (attachment.go). It alone changes the attachment: the methods in attach.go send it jobs.
 //     It also starts a load when its hooks are outdated, and repairs its pins and hook points (watch.go).
+//     The held pins (pins.go) are its only descriptors of the programs and maps that run (objects.go).
 //
 // A load (load.go) has a loadState for each extension (loadstate.go), and takes these steps:
 //

@@ -143,7 +143,7 @@ func (l *load) attempt(ctx context.Context) error {
 		for _, st := range hooked {
 			st.entry = st.before.entry
 		}
-		return l.bindEntries(l.attachment.active())
+		return l.attachment.activeIDs().withBinding(l.bindEntries)
 	}
 
 	plan, g, err := l.build(ctx, hooked)
@@ -188,7 +188,7 @@ func (l *load) activate(plan *datapath.Plan, g *attach.Generation) error {
 		points = attach.Points{}
 	}
 
-	if err := l.bindEntries(g); err != nil {
+	if err := l.bindEntries(g.Collection.Maps[bindingMap]); err != nil {
 		return err
 	}
 	if err := g.Activate(points); err != nil {
@@ -375,12 +375,7 @@ func newBinding() (*ebpf.Map, error) {
 	})
 }
 
-func boundEntries(g *attach.Generation) (ids []string, err error) {
-	m := g.Collection.Maps[bindingMap]
-	if m == nil {
-		return nil, nil
-	}
-
+func boundEntries(m *ebpf.Map) (ids []string, err error) {
 	var id, value []byte
 	all := m.Iterate()
 	for all.Next(&id, &value) {
@@ -389,10 +384,9 @@ func boundEntries(g *attach.Generation) (ids []string, err error) {
 	return ids, all.Err()
 }
 
-// bindEntries updates the generation's bindingMap to list exactly the entries of this load.
-func (l *load) bindEntries(g *attach.Generation) error {
-	m := g.Collection.Maps[bindingMap]
-	surplus, err := boundEntries(g)
+// bindEntries updates a generation's bindingMap to list exactly the entries of this load.
+func (l *load) bindEntries(m *ebpf.Map) error {
+	surplus, err := boundEntries(m)
 	for _, st := range l.where(func(st *loadState) bool { return st.entry != nil }) {
 		err = errors.Join(err, m.Put(st.entry.id, uint8(0)))
 		surplus = slices.DeleteFunc(surplus, func(id string) bool { return id == st.entry.id })

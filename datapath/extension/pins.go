@@ -8,6 +8,7 @@ import (
 	"path/filepath"
 	"slices"
 	"sync"
+	"time"
 
 	"github.com/cnikit/cnikit/datapath/internal/bpf"
 )
@@ -18,7 +19,19 @@ type heldPins struct {
 	mu    sync.Mutex
 	dir   string
 	files []heldFile // a directory precedes its files
+
+	complete []dirVersion // all directories, as they were when restore last found nothing missing; or nil
 }
+
+// dirVersion identifies the content of a directory, because each change of its entries sets its modification time.
+type dirVersion struct {
+	path string
+	info fs.FileInfo
+}
+
+// settleTime is the age from which a modification time identifies a version. The kernel's clock for files is coarse, so
+// two changes in quick succession can get the same time.
+const settleTime = time.Second
 
 // heldFile has what is needed to recreate one pin, symlink or directory.
 type heldFile struct {
@@ -73,9 +86,15 @@ func (h *heldPins) restore() (restored bool, err error) {
 	h.mu.Lock()
 	defer h.mu.Unlock()
 
+	h.complete = nil
+	settled := time.Now().Add(-settleTime)
+	var versions []dirVersion
 	for _, f := range h.files {
 		file := filepath.Join(h.dir, f.name)
-		switch _, err = os.Lstat(file); {
+		var info fs.FileInfo
+		switch info, err = os.Lstat(file); {
+		case err == nil && f.mode.IsDir():
+			versions = append(versions, dirVersion{file, info})
 		case !errors.Is(err, fs.ErrNotExist):
 		case f.mode == fs.ModeSymlink:
 			restored, err = true, os.Symlink(f.target, file)
@@ -87,10 +106,33 @@ func (h *heldPins) restore() (restored bool, err error) {
 			err = nil
 		}
 		if err != nil {
-			break
+			return restored, err
 		}
 	}
-	return restored, err
+
+	recent := func(v dirVersion) bool { return v.info.ModTime().After(settled) }
+	if !restored && !slices.ContainsFunc(versions, recent) {
+		h.complete = versions
+	}
+	return restored, nil
+}
+
+// untouched reports whether all files are certain to exist. Unlike restore, it looks only at the directories.
+func (h *heldPins) untouched() bool {
+	if h == nil {
+		return false
+	}
+
+	h.mu.Lock()
+	defer h.mu.Unlock()
+
+	for _, v := range h.complete {
+		now, err := os.Lstat(v.path)
+		if err != nil || !os.SameFile(now, v.info) || !now.ModTime().Equal(v.info.ModTime()) {
+			return false
+		}
+	}
+	return h.complete != nil
 }
 
 // names returns the base names of the files that match a pattern.
@@ -118,5 +160,5 @@ func (h *heldPins) close() {
 	for _, f := range h.files {
 		_ = f.object.Close()
 	}
-	h.files = nil
+	h.files, h.complete = nil, nil
 }

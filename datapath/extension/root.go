@@ -128,6 +128,13 @@ func (h *Host) restoreRoot(ctx context.Context, checkCache bool) error {
 	return err
 }
 
+// rootWorks reports whether the last call of restoreRoot has succeeded.
+func (h *Host) rootWorks() bool {
+	h.mu.Lock()
+	defer h.mu.Unlock()
+	return h.rootErr == nil
+}
+
 var errPinsGone = errors.New("pins were removed, or hidden by another bpffs mount")
 
 func (h *Host) repaired(attachment string, fault error) {

@@ -60,12 +60,17 @@ func (a *attachment) check(ctx context.Context) {
 	}
 
 	a.checked = time.Now()
-	if a.restorePins(ctx) == nil {
+	if a.pinsUntouched() || a.restorePins(ctx) == nil {
 		a.repairPoints()
 	}
 	if fmt.Sprint(a.lost()) != fmt.Sprint(a.status.Lost) && ctx.Err() == nil {
 		a.publishStatus(a.err)
 	}
+}
+
+// pinsUntouched reports whether restorePins would have nothing to do. The host has just checked its root.
+func (a *attachment) pinsUntouched() bool {
+	return a.unpinned == nil && !a.damaged && a.host.rootWorks() && a.pins.untouched()
 }
 
 // holdPins refreshes the held pins. Call it after each change to the directory.
@@ -82,6 +87,9 @@ func (a *attachment) holdPins() {
 	if !a.damaged { // after another error, old pins must not return
 		a.pins.close()
 		a.pins = pins
+	}
+	if err == nil {
+		a.closeCollection()
 	}
 }
 
@@ -254,16 +262,11 @@ func (a *attachment) repairPoints() {
 }
 
 func (a *attachment) runsAt(w watchedPoint) bool {
-	program := a.active().Collection.Programs[w.program]
-	if program == nil {
+	id, ok := a.activeIDs().programs[w.program]
+	if !ok {
 		return true // a later Attach has kept the points, and the activation has checked them
 	}
 
-	info, err := program.Info()
-	if err != nil {
-		return false
-	}
-	id, _ := info.ID()
 	present, _ := attach.Programs(w.Point)
 	return slices.ContainsFunc(present, func(p attach.Program) bool { return p.ID == id })
 }

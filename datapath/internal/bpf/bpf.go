@@ -28,12 +28,17 @@ func OpenProgram(path string) (*ebpf.Program, error) {
 }
 
 // MapID returns the ID of a map, or 0 if it is closed.
-func MapID(m *ebpf.Map) ebpf.MapID {
-	info := make([]uint32, 2) // struct bpf_map_info begins with type and ID
-	if Info(m, info) != nil {
+func MapID(m *ebpf.Map) ebpf.MapID { return ebpf.MapID(idOf(m)) }
+
+// ProgramID returns the ID of a program, or 0 if it is closed.
+func ProgramID(p *ebpf.Program) ebpf.ProgramID { return ebpf.ProgramID(idOf(p)) }
+
+func idOf(object Object) uint32 {
+	info := make([]uint32, 2) // struct bpf_map_info and bpf_prog_info begin with type and ID
+	if Info(object, info) != nil {
 		return 0
 	}
-	return ebpf.MapID(info[1])
+	return info[1]
 }
 
 // PinnedMapID returns 0 if the path is not a pinned map.
