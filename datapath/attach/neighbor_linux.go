@@ -17,7 +17,7 @@ import (
 // end the run, and so skip that program. A non-BPF TC filter has the ID 0, and its kind as the name. The result is
 // empty if the program is not at the point, and for the other kinds of points, which never skip programs.
 func Ahead(p Point, name string) (ahead []Program, err error) {
-	err = visit(p, func(s site) error {
+	err = peek(p, func(s site) error {
 		switch s := s.(type) {
 		case list:
 			ahead, err = s.ahead(naming.Kernel(name))

@@ -46,16 +46,23 @@ type labeled struct {
 }
 
 // visit opens a point and calls fn, inside the point's network namespace.
-func visit(p Point, fn func(site) error) error {
+func visit(p Point, fn func(site) error) error { return visitWith(p, namespaceCookie, fn) }
+
+// peek is visit for a caller that doesn't use the site's key, and so saves the socket that identifies the namespace.
+func peek(p Point, fn func(site) error) error {
+	return visitWith(p, func() (uint64, error) { return 0, nil }, fn)
+}
+
+func visitWith(p Point, cookie func() (uint64, error), fn func(site) error) error {
 	switch p := p.(type) {
 	case TCX:
-		return withDevice(p.NetNS, p.Interface, func(d device) error { return p.list(d).visit(fn) })
+		return withDevice(p.NetNS, p.Interface, cookie, func(d device) error { return p.list(d).visit(fn) })
 	case Netkit:
-		return withDevice(p.NetNS, p.Interface, func(d device) error { return p.list(d).visit(fn) })
+		return withDevice(p.NetNS, p.Interface, cookie, func(d device) error { return p.list(d).visit(fn) })
 	case Clsact:
-		return withDevice(p.NetNS, p.Interface, func(d device) error { return fn(filterSite{p, d}) })
+		return withDevice(p.NetNS, p.Interface, cookie, func(d device) error { return fn(filterSite{p, d}) })
 	case XDP:
-		return withDevice(p.NetNS, p.Interface, func(d device) error {
+		return withDevice(p.NetNS, p.Interface, cookie, func(d device) error {
 			return withConn(func(conn *nl.Conn) error { return fn(xdpSite{p, d, conn}) })
 		})
 	case Cgroup:
@@ -75,13 +82,13 @@ type device struct {
 func (d device) String() string { return fmt.Sprintf("ns%d-if%d", d.cookie, d.index) }
 
 // withDevice runs fn in the network namespace at a path, or in the caller's namespace if the path is empty.
-func withDevice(path string, index int, fn func(device) error) error {
+func withDevice(path string, index int, readCookie func() (uint64, error), fn func(device) error) error {
 	if index <= 0 || index != int(int32(index)) {
 		return fmt.Errorf("field Interface is %d: set it to the index of an interface", index)
 	}
 
 	run := func() error {
-		cookie, err := namespaceCookie()
+		cookie, err := readCookie()
 		if err != nil {
 			return fmt.Errorf("identify network namespace: %w", err)
 		}
@@ -149,7 +156,7 @@ func takenBy(id ebpf.ProgramID) error {
 // that is the whole list, whatever Before and After are.
 func Programs(p Point) ([]Program, error) {
 	var programs []Program
-	err := visit(p, func(s site) (err error) {
+	err := peek(p, func(s site) (err error) {
 		programs, err = programsAt(s)
 		return err
 	})
