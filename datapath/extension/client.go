@@ -47,7 +47,9 @@ type session struct {
 	socket net.Conn
 	uid    int
 
-	reported *wire.Report // the last one sent; only health checks use it
+	// Only health checks use these fields.
+	reported   *wire.Report  // the last one sent
+	reportedAt chan struct{} // Host.changed when it was last found to be up to date
 }
 
 var errUnchecked = fmt.Errorf("%w: it has not answered yet", ErrUnavailable)

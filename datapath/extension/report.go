@@ -107,6 +107,12 @@ func (c *client) report(s *session) *wire.Report {
 	h.mu.Lock()
 	defer h.mu.Unlock()
 
+	// Each change of a place replaces h.changed, so an idle host doesn't build a report for each health check.
+	if len(c.detached) == 0 && s.reportedAt == h.changed {
+		return nil
+	}
+	s.reportedAt = h.changed
+
 	r, reasons := &wire.Report{}, 0
 	for _, name := range sortedKeys(h.attachments) {
 		a, length := h.attachments[name], 4000
