@@ -51,7 +51,7 @@ func (s filterSite) key() string {
 // filters returns the filters of chain 0, in which packets begin, in the order in which they run. Each chain has its
 // own priorities and handles.
 //
-// A host reads each pod's filters every few seconds. So this uses a bare socket, which costs a fraction of an [nl.Conn].
+// A host reads each pod's filters every few seconds, so this uses a bare socket, which is cheaper than an [nl.Conn].
 func (s filterSite) filters() (all []listedFilter, err error) {
 	socket := nlmsg.NewSocket()
 	defer socket.Close()

@@ -94,7 +94,7 @@ type neighbor struct {
 
 func (n neighbor) is(name string) bool { return n.Name == name || n.function == name }
 
-// lookUp looks up the entries' names with programOf or neighborOf. It omits programs that were unloaded in the meantime.
+// lookUp looks up the entries' names with programOf or neighborOf. It omits programs that were unloaded meanwhile.
 func lookUp[T any](entries []entry, read func(ebpf.ProgramID) (T, error)) (all []T, err error) {
 	for _, e := range entries {
 		if found, err := read(e.program); err == nil {
