@@ -319,7 +319,7 @@ func (u tunnelID) regularPackets() nft.Expr {
 	if u.Protocol != 0 || u.VNI == 0 {
 		return u.packets()
 	}
-	return slices.Concat(u.toPort(), nft.Begins(nft.VNI, append(u.vni(), 0)...))
+	return slices.Concat(u.toPort(), nft.Is(nft.VNIWord, append(u.vni(), 0)...))
 }
 
 // vni returns the VNI's three bytes as they appear in the VXLAN header.

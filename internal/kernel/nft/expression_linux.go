@@ -284,6 +284,7 @@ func (f Field) origin() origin {
 		TCPFlags:        {"payload", transport, 13, 1},
 		UDPLength:       {"payload", transport, 4, 2},
 		VNI:             {"payload", transport, 12, 3},
+		VNIWord:         {"payload", transport, 12, 4},
 		ICMPType:        {"payload", transport, 0, 1},
 		Target6:         {"payload", transport, 8, 16},
 		Target6Prefix:   {"payload", transport, 8, 2},

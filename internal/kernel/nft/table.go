@@ -126,7 +126,8 @@ const (
 	Port // of the destination
 	TCPFlags
 	UDPLength
-	VNI // of VXLAN, three bytes
+	VNI     // of VXLAN, three bytes
+	VNIWord // the VNI and the reserved byte after it
 	ICMPType
 	Target6       // of a neighbor advertisement
 	Target6Prefix // its first two bytes
