@@ -31,6 +31,6 @@ buildah build --pull-never -f examples/bridge-vxlan/deploy/Dockerfile -t localho
 container=$(buildah from --pull-never localhost/cnikit)
 buildah run "$container" /bin/cnikit-agent version | grep -F " $version "
 grep -F '==> k8s.io/client-go/LICENSE <==' "$(buildah mount "$container")/licenses/THIRD_PARTY_LICENSES"
-for plugin in bandwidth bridge ipam loopback notices portmap ptp; do
+for plugin in bandwidth bridge ipam loopback notices portmap portmap-bridge portmap-ptp ptp; do
 	buildah run "$container" "/bin/cnikit-$plugin" -version | grep -F " $version "
 done

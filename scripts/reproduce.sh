@@ -37,7 +37,7 @@ for blob in image/blobs/sha256/*; do # the layer with the same plugins has the a
 	fi
 done
 bin/cnikit-agent version | grep -F " $version "
-for program in bin/cnisanity bin/cnikit-{bridge,ipam,loopback,portmap,ptp}; do
+for program in bin/cnisanity bin/cnikit-{bridge,ipam,loopback,portmap,portmap-bridge,portmap-ptp,ptp}; do
 	"$program" -version | grep -F " $version "
 done
 go version -m bin/cnikit-agent bin/kubectl-cnikit | awk '$1 == "dep" { print $2, $3 }' | while read -r module; do

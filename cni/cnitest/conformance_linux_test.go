@@ -57,6 +57,8 @@ func peers() []peer {
 		{name: "cnikit-bridge", needs: []string{"bridge", "veth"}},
 		{name: "cnikit-ptp", needs: veth},
 		{name: "cnikit-portmap", needs: veth},
+		{name: "cnikit-portmap-bridge", needs: []string{"bridge", "veth"}},
+		{name: "cnikit-portmap-ptp", needs: veth},
 		{name: "cnikit-bandwidth", needs: []string{"ifb", "veth"}},
 		{name: "cnikit-ipam"},
 	}

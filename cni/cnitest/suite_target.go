@@ -138,7 +138,7 @@ func KnownTarget(plugin, delegate string) (Target, error) {
 	t.Config = []byte(strings.NewReplacer(
 		"OWN", fmt.Sprintf(defaultAddresses, plugin), "ADDRESSES", fmt.Sprintf(defaultAddresses, delegate), "TYPE", plugin,
 	).Replace(config))
-	if plugin == "portmap" || plugin == "cnikit-portmap" {
+	if strings.Contains(config, portMappings) {
 		t.Capabilities = map[string]any{"portMappings": []any{
 			map[string]any{"hostPort": 8080, "containerPort": 80, "protocol": "tcp"},
 			map[string]any{"hostPort": 5353, "containerPort": 53, "protocol": "udp"},
@@ -154,7 +154,14 @@ const bridgeConfig = `{"type": "TYPE", "bridge": "cnitest0", "isGateway": true, 
 
 const ptpConfig = `{"type": "TYPE", "ipMasq": true, "ipam": ADDRESSES}`
 
-const portmapConfig = `{"type": "TYPE", "snat": true, "capabilities": {"portMappings": true}}`
+const portmapConfig = `{"type": "TYPE", "snat": true, ` + portMappings + `}`
+
+const portMappings = `"capabilities": {"portMappings": true}`
+
+// withPorts returns the configuration of a plugin that also maps host ports.
+func withPorts(config string) string {
+	return strings.TrimSuffix(config, "}") + ", " + portMappings + "}"
+}
 
 const bandwidthConfig = `{
   "type": "TYPE",
@@ -182,6 +189,9 @@ var defaults = map[string]string{
 	"vlan":          `{"type": "TYPE", "master": "` + uplink + `", "vlanId": 88, "ipam": ADDRESSES}`,
 	"dummy":         `{"type": "TYPE", "ipam": ADDRESSES}`,
 	"tap":           `{"type": "TYPE", "ipam": ADDRESSES}`,
+
+	"cnikit-portmap-bridge": withPorts(bridgeConfig),
+	"cnikit-portmap-ptp":    withPorts(ptpConfig),
 
 	"host-local":  `{"type": "TYPE", "ipam": OWN}`,
 	"cnikit-ipam": `{"type": "TYPE", "ipam": OWN}`,

@@ -64,10 +64,11 @@ func mainPlugin(plugins []plugin, bridge string) plugin {
 	return plugins[max(i, 0)] // the first plugin if none matches
 }
 
-// isOur reports whether the plugin is our bridge or ptp. A program may install it as NAME-bridge or NAME-ptp; then the
-// key readyFile, which other plugins lack, distinguishes it from a third-party plugin.
+// isOur reports whether the plugin is our bridge or ptp, alone or combined with portmap. A program may install it as
+// NAME-bridge or NAME-ptp; then the key readyFile, which other plugins lack, distinguishes it from a third-party plugin.
 func (p plugin) isOur(name string) bool {
-	return p.kind == "cnikit-"+name || (strings.HasSuffix(p.kind, "-"+name) && p.ReadyFile != "")
+	prefix, named := strings.CutSuffix(p.kind, "-"+name)
+	return named && (prefix == "cnikit" || prefix == "cnikit-portmap" || p.ReadyFile != "")
 }
 
 // marksPorts reports whether the plugin sets an alias on each port of its bridge.

@@ -72,6 +72,9 @@ type Config struct {
 	//   - PROGRAM-bridge, -ptp, -portmap and -bandwidth replace the cnikit- plugins in the default conflist, so that
 	//     your network leaves those files alone. The first two should have cnikit-ipam built in. A built-in IPAM
 	//     plugin, whatever its name, needs neither a file nor an entry.
+	//   - PROGRAM-portmap-bridge and -portmap-ptp must each be a [cni.Chain] of that main plugin and PROGRAM-portmap.
+	//     They replace the two entries in the default conflist if no plugin runs between them, which saves each pod a
+	//     process. Both handlers then get the same configuration.
 	//   - PROGRAM-notices follows the main plugin, even a template's, if notices are needed and no plugin sends them.
 	//     The first two send them before the pod's link is up, if they have the delegate cnikit-notices built in, as
 	//     those of For do. The agent finds that out by calling their STATUS.

@@ -115,8 +115,9 @@ func completePath() error {
 // needs.
 func (t *target) checkKernel() error {
 	kinds := map[string][]string{
-		"bridge": {"bridge"}, "cnikit-bridge": {"bridge"}, "macvlan": {"macvlan"}, "ipvlan": {"ipvlan"},
-		"vlan": {"vlan"}, "dummy": {"dummy"}, "vrf": {"vrf"}, "bandwidth": {"ifb"}, "cnikit-bandwidth": {"ifb"},
+		"bridge": {"bridge"}, "cnikit-bridge": {"bridge"}, "cnikit-portmap-bridge": {"bridge"},
+		"macvlan": {"macvlan"}, "ipvlan": {"ipvlan"}, "vlan": {"vlan"}, "dummy": {"dummy"}, "vrf": {"vrf"},
+		"bandwidth": {"ifb"}, "cnikit-bandwidth": {"ifb"},
 	}
 
 	err := cnitest.Supports(append([]string{"veth"}, kinds[t.Plugin]...)...)

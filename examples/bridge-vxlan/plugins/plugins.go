@@ -38,6 +38,12 @@ func All() cni.Builtin {
 //
 // The first two also report each pod to the agent before they set its link up. They run the map's entry
 // PROGRAM-notices for that, even if you replace it, and the standard one if you delete it.
+//
+// Pods start faster if one process runs the main plugin and portmap. Neither For nor All has those combined plugins,
+// because they would bypass a plugin that you replace. Add them after your other changes, and the agent uses them:
+//
+//	all[program+"-portmap-bridge"] = cni.Chain(all[program+"-bridge"], all[program+"-portmap"])
+//	all[program+"-portmap-ptp"] = cni.Chain(all[program+"-ptp"], all[program+"-portmap"])
 func For(program string) cni.Builtin {
 	agent := remote.Client{}
 	all := cni.Builtin{}
@@ -75,8 +81,9 @@ func (c currentNotices) Handle(ctx context.Context, inv cni.Invocation) ([]byte,
 // ipam takes IPs from the configuration's ranges, or from the agent if the configuration says so.
 func ipam() cni.Handler { return remote.Client{}.IPAMOr(plugin.Plugin().Handler()) }
 
-// Main runs the plugin that the executable is named after. It accepts the names in [All], and those of the reference
-// plugins that they replace. Without CNI_COMMAND, the argument "version" or "-version" prints the version.
+// Main runs the plugin that the executable is named after. It accepts the names in [All], those of the reference
+// plugins that they replace, and the combined plugins cnikit-portmap-bridge and cnikit-portmap-ptp. Without
+// CNI_COMMAND, the argument "version" or "-version" prints the version.
 func Main() {
 	if os.Getenv("CNI_COMMAND") == "" {
 		if len(os.Args) == 2 && slices.Contains([]string{"version", "-version", "--version"}, os.Args[1]) {
@@ -94,6 +101,7 @@ func Main() {
 	all := All()
 	all["cnikit-portmap-bridge"] = cni.Chain(all["cnikit-bridge"], all["cnikit-portmap"])
 	all["cnikit-portmap-ptp"] = cni.Chain(all["cnikit-ptp"], all["cnikit-portmap"])
+
 	for name, ours := range map[string]string{
 		"bridge": "cnikit-bridge", "ptp": "cnikit-ptp", "host-local": "cnikit-ipam", "portmap": "cnikit-portmap",
 		"loopback": "cnikit-loopback", "bandwidth": "cnikit-bandwidth",

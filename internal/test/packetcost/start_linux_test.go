@@ -103,8 +103,8 @@ func withPlugin(t testing.TB, plugin string, peers int, objects ...fakeapi.Objec
 		content, err := os.ReadFile(from)
 		rig.Must(t, err, os.WriteFile(to, content, 0o755))
 	}
-	for _, name := range []string{"cnikit-ptp", "cnikit-ipam", "cnikit-portmap"} {
-		require.NoError(t, os.Symlink("cnikit-bridge", filepath.Join(image, name)))
+	for _, name := range []string{"ptp", "ipam", "portmap", "portmap-bridge", "portmap-ptp"} {
+		require.NoError(t, os.Symlink("cnikit-bridge", filepath.Join(image, "cnikit-"+name)))
 	}
 	require.NoError(t, os.MkdirAll(r.runner.Path[0], 0o755))
 

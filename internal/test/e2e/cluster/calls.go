@@ -19,7 +19,8 @@ func referencePlugins() []string { return []string{"bridge", "host-local", "loop
 // node starts.
 func tracedPlugins() []string {
 	return append(referencePlugins(), "cnikit-bridge", "cnikit-ptp", "cnikit-ipam", "cnikit-portmap",
-		"cnikit-bandwidth", "cnikit-notices", "bandwidth", "firewall", "tuning")
+		"cnikit-portmap-bridge", "cnikit-portmap-ptp", "cnikit-bandwidth", "cnikit-notices",
+		"bandwidth", "firewall", "tuning")
 }
 
 // Call is a call of a CNI plugin by the runtime or by a delegating plugin. Its JSON form is

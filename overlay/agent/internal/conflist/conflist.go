@@ -40,8 +40,7 @@ const (
 
 // IsStandard reports whether a type is that of a plugin of the reference network.
 func IsStandard(kind string) bool {
-	main := partsOf(kind)[0]
-	return slices.Contains([]string{BridgeType, PTPType, plugin.Type, portmapType, bandwidthType, NoticesType}, main)
+	return Keys{Type: kind}.Ours() || slices.Contains([]string{plugin.Type, portmapType, bandwidthType, NoticesType}, kind)
 }
 
 // Settings describe the conflist and the executables. Call [Settings.Load] before other methods.
@@ -158,10 +157,7 @@ func (s *Settings) Load(ctx context.Context, log *slog.Logger) {
 	}
 
 	// These and ptp also serve the pods of an earlier or a later conflist.
-	usual := []string{s.typeOf(BridgeType), plugin.Type, s.typeOf(portmapType)}
-	if s.Program == referenceAgent {
-		usual = append(usual, portmapBridgeType, portmapPTPType)
-	}
+	usual := append([]string{s.typeOf(BridgeType), plugin.Type, s.typeOf(portmapType)}, s.combinedTypes()...)
 	candidates := slices.Concat(usual, s.types, []string{s.typeOf(PTPType)}, slices.Sorted(maps.Keys(s.Builtin)))
 	for _, name := range candidates {
 		wanted := slices.Contains(required, name) || host.IsExecutable(s.source(name))
@@ -196,7 +192,7 @@ func (s Settings) typeOf(ours string) string {
 
 // Is reports whether a type runs one of our plugins, by our name or by the program's, alone or combined.
 func (s Settings) Is(kind, ours string) bool {
-	parts := partsOf(kind)
+	parts := s.parts(kind)
 	return slices.Contains(parts, ours) || slices.Contains(parts, s.typeOf(ours))
 }
 
@@ -208,7 +204,7 @@ func (s Settings) IsBridgeOrPTP(kind string) bool {
 // startsWithOwn reports whether the first plugin is the program's own bridge or ptp.
 func (s Settings) startsWithOwn() bool {
 	first := s.First()
-	return !first.Ours() && (first.Type == s.typeOf(BridgeType) || first.Type == s.typeOf(PTPType))
+	return !first.Ours() && s.IsBridgeOrPTP(first.Type)
 }
 
 // sample renders the template for made-up Pod CIDRs, in the families that it accepts. If that fails, it returns the

@@ -54,7 +54,7 @@ func (k *Keeper) writtenDirs(conflist []byte) (dirs []writtenDir) {
 		if !k.IsBridgeOrPTP(p.Type) {
 			continue
 		}
-		if p.RulesDir != "" {
+		if p.RulesDir != "" && p.writesRules() { // a combined plugin has the key for its host ports, too
 			dirs = append(dirs, writtenDir{path: p.RulesDir, content: "records of rules"})
 		}
 		dirs = append(dirs, writtenDir{path: lockDir, content: "locks", onlyLocks: true})

@@ -69,7 +69,7 @@ type Keys struct {
 	Capabilities map[string]bool
 	RulesDir     string
 
-	IsGateway, IsDefaultGateway, IPMasq bool
+	IsGateway, IsDefaultGateway, IPMasq, MACSpoofChk bool
 
 	IPAM struct {
 		Type, DataDir string
@@ -97,11 +97,14 @@ func (k Keys) Routes() bool { return strings.HasSuffix(k.Type, "ptp") }
 // Tracked reports whether the node's conntrack sees the packets of a bridge or ptp plugin's pods.
 func (k Keys) Tracked() bool { return k.Routes() || k.IsGateway || k.IsDefaultGateway || k.IPMasq }
 
+// writesRules reports whether a bridge or ptp plugin adds nftables rules for every pod.
+func (k Keys) writesRules() bool { return k.IPMasq || k.MACSpoofChk }
+
 // Ours reports whether the plugin is cnikit-bridge or cnikit-ptp, alone or combined.
-func (k Keys) Ours() bool {
-	main := partsOf(k.Type)[0]
-	return main == BridgeType || main == PTPType
-}
+func (k Keys) Ours() bool { return k.Main() == BridgeType || k.Main() == PTPType }
+
+// Main returns the plugin's type, or for one of our combined plugins that of its main plugin.
+func (k Keys) Main() string { return partsOf("cnikit", k.Type)[0] }
 
 // KeysOf returns the plugins of a conflist, or the only plugin of a configuration.
 func KeysOf(text []byte) []Keys {

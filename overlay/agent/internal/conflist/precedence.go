@@ -99,6 +99,11 @@ func (s Settings) isOutdated(copied []byte, types []string) bool {
 
 	own, appended := s.splitPlugins(nil, present)
 	copiedOwn, _ := s.splitPlugins(withPlugins(present, own), copied)
+
+	// The same plugins run whether or not they are combined.
+	own, _ = s.combine(own)
+	copiedOwn, _ = s.combine(copiedOwn)
+
 	skipped := func(p foreignPlugin) bool { return !slices.Contains(types, p.Type) }
 	return !slices.EqualFunc(own, copiedOwn, sameJSON) || slices.ContainsFunc(appended, skipped)
 }

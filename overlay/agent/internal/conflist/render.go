@@ -142,16 +142,12 @@ func (s Settings) withAgentKeys(conflist []byte) ([]byte, error) {
 	statusFile, _ := json.Marshal(s.StatusFile)
 
 	return editPlugins(conflist, func(plugin map[string]json.RawMessage) (changed bool) {
-		var keys struct {
-			Type                string
-			IPMasq, MACSpoofChk bool
-		}
+		var keys Keys
 		text, _ := json.Marshal(plugin) // was decoded before
 		_ = json.Unmarshal(text, &keys) // a key with another JSON type belongs to another plugin
 
 		ours := s.IsBridgeOrPTP(keys.Type)
-		writesRules := keys.IPMasq || keys.MACSpoofChk
-		if s.Is(keys.Type, portmapType) || (ours && writesRules) {
+		if s.Is(keys.Type, portmapType) || (ours && keys.writesRules()) {
 			plugin["rulesDir"], changed = dir, true
 		}
 		if ours && bytes.Equal(plugin["readyFile"], statusFile) && plugin["addNeedsReady"] == nil {
@@ -320,7 +316,7 @@ func (s Settings) sendsNotices(k Keys) bool {
 	}
 
 	chained := k.Type == NoticesType || k.Type == s.Program+"-notices"
-	return chained || k.Ours() || slices.Contains(s.notifying, k.Type)
+	return chained || k.Ours() || slices.Contains(s.notifying, s.mainType(k.Type))
 }
 
 // SendsNotices reports whether a plugin of the conflist can report its pods to the agent.

@@ -52,6 +52,7 @@ func parseForeign(config []byte, file string) (foreignPlugin, error) {
 
 // isStandard reports whether a type names one of the plugins that the agent itself puts into a conflist.
 func (s Settings) isStandard(kind string) bool {
+	kind = s.mainType(kind)
 	return slices.ContainsFunc([]string{BridgeType, PTPType, portmapType, bandwidthType, NoticesType},
 		func(ours string) bool { return kind == ours || kind == s.Program+strings.TrimPrefix(ours, "cnikit") })
 }
@@ -94,16 +95,23 @@ func (s Settings) splitPlugins(wanted, present []byte) (own []json.RawMessage, a
 // isReplaced reports whether a new plugin of ours takes over the host ports or bandwidth limits of p, which may be a
 // template's entry in a stored conflist that lacks templateKey. A plugin of Chain takes nothing over.
 func (s Settings) isReplaced(p foreignPlugin, wanted, present []byte) bool {
+	var running []string
+	for _, k := range KeysOf(present) {
+		running = append(running, s.parts(k.Type)...)
+	}
+	isAbsent := func(kind string) bool { return !slices.Contains(running, kind) }
+
 	return slices.ContainsFunc(KeysOf(wanted), func(ours Keys) bool {
 		shares := func(capability string) bool { return ours.Capabilities[capability] && p.Capabilities[capability] }
-		isNew := !slices.ContainsFunc(KeysOf(present), func(k Keys) bool { return k.Type == ours.Type })
+		isNew := slices.ContainsFunc(s.parts(ours.Type), isAbsent)
 		return isNew && s.chainIndex(ours.Type) < 0 && (shares("portMappings") || shares("bandwidth"))
 	})
 }
 
 // isOurs reports whether a file is our conflist, perhaps with a damaged or former name.
 func (s Settings) isOurs(present []byte) bool {
-	return objectOf(present).Text("name") == s.Network || KeysOf(present)[0].Type == s.First().Type
+	sameMain := s.mainType(KeysOf(present)[0].Type) == s.mainType(s.First().Type)
+	return sameMain || objectOf(present).Text("name") == s.Network
 }
 
 // merge returns the wanted conflist with the plugins that other programs have appended to the present one. It keeps
@@ -207,14 +215,13 @@ func (s Settings) foreignFindings(foreign []foreignPlugin) (found reconcile.Find
 	return found
 }
 
-// finish adds templateKey to a rendered conflist, and keeps only the CNI versions that the foreign plugins support too.
-// It returns a usable conflist even with an error, which says why versions were dropped.
+// finish combines the plugins of a rendered conflist, adds templateKey, and keeps only the CNI versions that the foreign
+// plugins support too. It returns a usable conflist even with an error, which says why versions were dropped.
 func (s Settings) finish(ctx context.Context, versions *install.Versions, rendered []byte) ([]byte, error) {
+	rendered = s.withCombined(rendered)
 	if types := s.templateTypes(rendered); len(types) > 0 {
 		rendered = withKey(rendered, templateKey, types)
 	}
-
-	rendered = s.combine(rendered)
 
 	foreign, _ := s.foreignPlugins(rendered) // the findings have the invalid drop-ins
 	agreed, err := s.commonVersions(ctx, versions, withForeign(rendered, foreign))
