@@ -21,11 +21,12 @@ const executableMode fs.FileMode = 0o755
 // archive is the content of a tar file, by name. The name of a directory ends with a slash.
 type archive map[string]member
 
-// member is a file or directory, or a symbolic link if link is set.
+// member is a file or directory, or a link if link is set.
 type member struct {
 	content []byte
 	mode    fs.FileMode // of a file; default 0644
 	link    string
+	hard    bool // the link is not a symbolic one; its target must sort before it
 }
 
 // readDirectory returns the files below dir, except hidden ones. Their names get the prefix.
@@ -94,6 +95,8 @@ func (a archive) write(to io.Writer) error {
 
 func (m member) header(name string) *tar.Header {
 	switch {
+	case m.hard:
+		return &tar.Header{Typeflag: tar.TypeLink, Name: name, Mode: int64(executableMode), Linkname: m.link}
 	case m.link != "":
 		return &tar.Header{Typeflag: tar.TypeSymlink, Name: name, Mode: 0o777, Linkname: m.link}
 	case strings.HasSuffix(name, "/"):

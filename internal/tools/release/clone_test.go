@@ -66,7 +66,7 @@ func newClone(t *testing.T) clone {
 		c.write(strings.TrimPrefix(p, module)+"/main.go", program)
 	}
 	c.write(strings.TrimPrefix(kubectlPackage, module)+"/main.go", kubectlPlugin)
-	for _, folder := range []string{"cnikit-ptp", "cnikit-lab"} {
+	for _, folder := range []string{"cnikit-portmap-ptp", "cnikit-ptp", "cnikit-lab"} {
 		c.write("examples/bridge-vxlan/"+folder+"/main.go", program)
 	}
 	c.write("dependency/go.mod", "module example.com/dependency\n")

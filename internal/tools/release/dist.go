@@ -135,6 +135,13 @@ func (j *job) addArchives(ctx context.Context, files map[string][]byte) error {
 		}
 
 		delete(plugins, agentName)
+
+		// A rollback unpacks an older archive over this one. Its program may not know the combined types, which CRI-O
+		// still calls for running pods, so they must keep the program of this release.
+		for name, m := range plugins {
+			m.hard = strings.HasPrefix(name, "cnikit-portmap-")
+			plugins[name] = m
+		}
 		if err := add("cnikit-plugins", platform{"linux", arch}, plugins); err != nil {
 			return err
 		}

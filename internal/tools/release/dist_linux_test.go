@@ -67,8 +67,9 @@ func TestDist(t *testing.T) {
 	t.Run("programs have the version, the architecture and the pins", func(t *testing.T) {
 		for arch, machine := range map[string]elf.Machine{"amd64": elf.EM_X86_64, "arm64": elf.EM_AARCH64} {
 			dir := extract(t, dist, arch)
-			require.Equal(t, []string{"LICENSE", licensesFile, "cnikit-agent", "cnikit-bridge", "cnikit-ptp", "cnisanity"},
-				names(t, dir))
+			require.Equal(t, []string{
+				"LICENSE", licensesFile, "cnikit-agent", "cnikit-bridge", "cnikit-portmap-ptp", "cnikit-ptp", "cnisanity",
+			}, names(t, dir))
 			for _, name := range names(t, dir)[2:] {
 				file := filepath.Join(dir, name)
 				f, err := elf.Open(file)
@@ -83,6 +84,18 @@ func TestDist(t *testing.T) {
 				}
 			}
 		}
+	})
+	t.Run("a combined plugin outlasts an older archive", func(t *testing.T) {
+		dir := extract(t, dist, "amd64")
+		program := read(t, dir, "cnikit-bridge")
+
+		older, err := archive{"cnikit-bridge": {content: []byte("older")}}.pack()
+		require.NoError(t, err)
+		require.NoError(t, os.WriteFile(filepath.Join(dir, "older.tar.gz"), older, 0o600))
+		execute(t, dir, "tar", "-xzf", "older.tar.gz")
+
+		require.Equal(t, "older", read(t, dir, "cnikit-ptp"))
+		require.True(t, program == read(t, dir, "cnikit-portmap-ptp"))
 	})
 	t.Run("the kubectl plugin is built for each platform", func(t *testing.T) {
 		for _, p := range []platform{{"linux", "amd64"}, {"linux", "arm64"}, {"darwin", "amd64"}, {"darwin", "arm64"}} {

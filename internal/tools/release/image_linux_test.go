@@ -54,9 +54,10 @@ func TestImage(t *testing.T) {
 	t.Run("has the programs, a link for each plugin, and the licenses", func(t *testing.T) {
 		image := imageFor(t, file, "arm64")
 		files := filesOf(t, image)
-		require.Equal(t,
-			[]string{"bin/cnikit-agent", "bin/cnikit-bridge", "bin/cnikit-ptp", "licenses/LICENSE", "licenses/" + licensesFile},
-			slices.Sorted(maps.Keys(files)))
+		require.Equal(t, []string{
+			"bin/cnikit-agent", "bin/cnikit-bridge", "bin/cnikit-portmap-ptp", "bin/cnikit-ptp",
+			"licenses/LICENSE", "licenses/" + licensesFile,
+		}, slices.Sorted(maps.Keys(files)))
 		require.Equal(t, member{link: "cnikit-bridge"}, files["bin/cnikit-ptp"])
 		require.Equal(t, executableMode, files["bin/cnikit-agent"].mode)
 		require.NoError(t, checkProgram(files["bin/cnikit-agent"].content, "arm64"))
