@@ -7,6 +7,7 @@
 package main
 
 import (
+	"github.com/cnikit/cnikit/cni"
 	"github.com/cnikit/cnikit/examples/bridge-vxlan/plugins"
 	"github.com/cnikit/cnikit/examples/custom-backend/gateways"
 	"github.com/cnikit/cnikit/overlay/agent"
@@ -21,12 +22,17 @@ const (
 )
 
 func main() {
+	// cmd/custom-agent-plugins must serve the same plugins. With the combined ones, a pod needs only one process.
+	all := plugins.For(name)
+	all[name+"-portmap-bridge"] = cni.Chain(all[name+"-bridge"], all[name+"-portmap"])
+	all[name+"-portmap-ptp"] = cni.Chain(all[name+"-ptp"], all[name+"-portmap"])
+
 	cluster := &kube.Cluster{AnnotationPrefix: prefix, AgentSelector: "app.kubernetes.io/name=" + name}
 	agent.Main(agent.Config{
 		Program:     name,
 		Network:     "routed",
-		Backend:     gateways.New(),                // all nodes must be on one link
-		Plugins:     plugins.For(name),             // as in cmd/custom-agent-plugins
+		Backend:     gateways.New(), // all nodes must be on one link
+		Plugins:     all,
 		Conflist:    agent.Conflist{Plugin: "ptp"}, // add your own plugins as Chain
 		Executables: agent.Executables{Dir: "/opt/cni/bin"},
 		Features: []agent.Feature{

@@ -54,15 +54,6 @@ func (o *operator) edit(t *testing.T, file, from, to string) {
 	})
 }
 
-// pluginsWithout returns an expression for the standard plugins except one. Its type needs no import.
-func pluginsWithout(plugin string) string {
-	return `func() (c agent.Config) {
-		c.Plugins = plugins.For(name)
-		delete(c.Plugins, name+"-` + plugin + `")
-		return c
-	}().Plugins`
-}
-
 func TestGeneratedTestsFindMistakes(t *testing.T) {
 	testenv.Soak(t, "generated")
 	testenv.Root(t)
@@ -98,8 +89,8 @@ func TestGeneratedTestsFindMistakes(t *testing.T) {
 		},
 		"network": {
 			{"an agent that does not start", "main.go", "Program:", "MTU: 1, Program:"},
-			{"no host ports", "main.go", "plugins.For(name)", pluginsWithout("portmap")},
-			{"plugins of another name", "cmd/mine-plugins/main.go", `For("mine")`, `For("yours")`},
+			{"no host ports", "main.go", "agent.Main(", `delete(all, name+"-portmap"); agent.Main(`},
+			{"plugins of another name", "cmd/mine-plugins/main.go", `name = "mine"`, `name = "yours"`},
 			{"no rule for Nodes", "mine.yaml", "[nodes]", "[node]"},
 			{"no host network", "mine.yaml", "hostNetwork: true", ""},
 			{"another directory for plugins", "mine.yaml", "{path: /opt/cni/bin", "{path: /opt/cni"},

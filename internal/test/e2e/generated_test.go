@@ -36,7 +36,7 @@ func TestGeneratedNetwork(t *testing.T) {
 		Nodes: []cluster.NodeOptions{{Name: "node1", Containerd: cluster.Containerd16, Minimal: true}, {Name: "node2"}},
 		Proxy: cluster.ProxyNFTables, DNS: true, DualStack: true, NodeGrace: time.Minute,
 		Images:  []string{assembleImage(t, project), buildKnock(t)},
-		Plugins: []string{"mynet-ptp", "mynet-notices", "mynet-portmap"}, // containerd 1.6 finds only recorded plugins
+		Plugins: []string{"mynet-portmap-ptp"}, // containerd 1.6 finds only recorded plugins
 	})
 	g := generated{s.newOperator(t, project)}
 	for _, step := range []struct {
