@@ -42,6 +42,7 @@ func TestPluginsThatMarkTheirPorts(t *testing.T) {
 	bridge, port := netif.Link{Index: 2, Alias: bridgeMark}, netif.Link{Name: "veth0", Master: 2}
 	for conflist, isPod := range map[string]bool{
 		`{"type": "cnikit-bridge"}`:                       false,
+		`{"type": "cnikit-portmap-bridge"}`:               false,
 		`{"type": "mynet-bridge", "readyFile": "/ready"}`: false,
 		`{"type": "acme-bridge"}`:                         true,
 		`{"type": "bridge", "readyFile": "/ready"}`:       true,

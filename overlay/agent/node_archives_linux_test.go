@@ -197,7 +197,7 @@ func (n *archivedNode) requireCurrentRules(t *testing.T) {
 	n.awaitCountedDrops(t, "inet cnikit_policy_cnikit", "inet cnikit_hostports")
 	n.awaitOutput(t, "nft list set inet cnikit_policy_cnikit logged_denied_ingress_v4", "elements", 1)
 
-	if strings.Contains(readText(t, n.conflist()), "cnikit-bridge") {
+	if strings.Contains(readText(t, n.conflist()), combinedBridge) {
 		n.awaitProtected(t, n.web, n.db, n.other)
 		n.awaitOutput(t, "nft list set bridge cnikit_neighbors_cnikit ports", n.other.port(), 1)
 	}
@@ -330,7 +330,7 @@ func TestOurPortmapReplacesTheOneInAStoredConflist(t *testing.T) {
 	h.put(t, "net.d/10-cnikit.conflist", readText(t, "testdata/515930f15a.conflist"))
 
 	h.start(t, h.pluginFlags(t)...)
-	h.awaitConflistWith(t, `"`+portmapType+`"`)
+	h.awaitConflistWith(t, combinedBridge)
 	require.NotContains(t, readText(t, h.conflist()), `"portmap"`)
 }
 

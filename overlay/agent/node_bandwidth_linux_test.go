@@ -22,7 +22,7 @@ func TestBandwidthIsChained(t *testing.T) {
 
 	own := templateWith(`{"type": "` + name + `", "egressRate": 1000000}`)
 	for template, want := range map[string][]string{
-		"":                     {"cnikit-bridge", "cnikit-portmap", name},
+		"":                     {combinedBridge, name},
 		install.BridgeTemplate: {"cnikit-bridge", "cnikit-portmap", name},
 		own:                    {"cnikit-bridge", name, "cnikit-portmap"},
 	} {
@@ -57,7 +57,7 @@ func TestBandwidthThatOtherMeansInstall(t *testing.T) {
 	h.startInMounts(t, "mount --bind "+h.path("opt")+
 		" /opt; for d in /etc/containerd /etc/crio; do [ ! -d $d ] || mount -t tmpfs none $d; done", "-bandwidth")
 	h.awaitFinding(t, warning)
-	awaitFileText(t, h.conflist(), portmapType, 1)
+	awaitFileText(t, h.conflist(), combinedBridge, 1)
 	require.NotContains(t, readText(t, h.conflist()), name)
 
 	require.NoError(t, os.Symlink("cnikit-bridge", filepath.Join(bin, name)))

@@ -95,7 +95,7 @@ func TestABridgeThatFailsStatusIsReported(t *testing.T) {
 
 	h.do(t, "ip link add narrow mtu 1400 master cni0 type vxlan id 1 dstport 1")
 	require.Error(t, h.runtimeStatus(t))
-	unavailable := finding{Code: codes.PluginUnavailable, Subject: "cnikit-bridge", Text: []string{"narrow", "1400"}}
+	unavailable := finding{Code: codes.PluginUnavailable, Subject: combinedBridge, Text: []string{"narrow", "1400"}}
 	h.awaitOnlyFindings(t, unavailable)
 	h.awaitSocket(t)
 	h.check(t, exitFindings).require(t, "fail", "bridge", unavailable)

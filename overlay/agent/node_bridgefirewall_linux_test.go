@@ -17,11 +17,11 @@ func TestANodeKeepsTheBridgeThatItsFirewallNames(t *testing.T) {
 
 	r.startWithoutModule(t)
 	r.awaitFinding(t, finding{Code: codes.BrNetfilterMissing, Text: []string{"firewall", "cni0"}})
-	require.Equal(t, "cnikit-bridge", r.presentList(t).Plugins[0].Type)
+	require.Equal(t, combinedBridge, r.presentList(t).Plugins[0].Type)
 	require.NotContains(t, readText(t, r.statusFile()), "reboot")
 
 	r.stop(t)
 	r.do(t, "iptables -A INPUT -i veth+ -j ACCEPT")
 	r.startWithoutModule(t)
-	r.awaitPlugin(t, "cnikit-ptp")
+	r.awaitPlugin(t, combinedPTP)
 }

@@ -96,18 +96,18 @@ func TestThePluginOfANodeWithATopologyFileAndWithoutBridgeNetfilter(t *testing.T
 		flags   []string
 		want    string
 	}{
-		"a new node":         {prepare: func(*testing.T, *host, string) {}, want: "cnikit-ptp"},
-		"a former bridge":    {prepare: hadTheBridge, want: "cnikit-bridge"},
-		"the same with auto": {prepare: hadTheBridge, flags: []string{"-plugin=auto"}, want: "cnikit-ptp"},
+		"a new node":         {prepare: func(*testing.T, *host, string) {}, want: combinedPTP},
+		"a former bridge":    {prepare: hadTheBridge, want: combinedBridge},
+		"the same with auto": {prepare: hadTheBridge, flags: []string{"-plugin=auto"}, want: combinedPTP},
 		"the host's bridge": {
 			prepare: func(t *testing.T, h *host, _ string) { h.do(t, "ip link add cni0 up type bridge") },
-			want:    "cnikit-bridge",
+			want:    combinedBridge,
 		},
 		"an image without ptp": {
 			prepare: func(t *testing.T, _ *host, image string) {
 				require.NoError(t, os.Remove(filepath.Join(image, "cnikit-ptp")))
 			},
-			want: "cnikit-bridge",
+			want: combinedBridge,
 		},
 	} {
 		t.Run(name, func(t *testing.T) {

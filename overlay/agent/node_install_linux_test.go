@@ -149,11 +149,11 @@ func TestAConflistIsOursByItsNetwork(t *testing.T) {
 	}
 
 	h.install(t, exitOK, append(flags, "-replace")...)
-	assert.Contains(t, readText(t, h.conflist()), "cnikit-bridge")
+	assert.Contains(t, readText(t, h.conflist()), combinedBridge)
 
 	h.putConflist(t, `{"name":"cnikit","plugins":[{"type":"p"}]}`)
 	h.install(t, exitOK, flags...)
-	assert.Contains(t, readText(t, h.conflist()), "cnikit-bridge")
+	assert.Contains(t, readText(t, h.conflist()), combinedBridge)
 
 	h.putConflist(t, `{"name":"cnikit","plugins":[{"type":"p"}]}`)
 	h.uninstall(t, exitOK)

@@ -98,7 +98,7 @@ func TestPluginsThatOtherMeansInstall(t *testing.T) {
 
 	h.install(t, exitOK, "-executables", imageDir(t), "-bin-dir", bin)
 	h.startInMounts(t, mount)
-	awaitFileText(t, h.conflist(), portmapType, 1)
+	awaitFileText(t, h.conflist(), combinedBridge, 1)
 
 	for name, warning := range map[string]finding{
 		portmapType: {Code: codes.HostPortsIgnored}, loopbackType: {Code: codes.LoopbackMissing},

@@ -87,10 +87,10 @@ func TestInstallKeepsThePluginOfTheNode(t *testing.T) {
 		return readText(t, h.conflist())
 	}
 
-	require.Contains(t, install("-plugin=bridge"), "cnikit-bridge")
-	require.Contains(t, install("-plugin=ptp"), "cnikit-bridge")
+	require.Contains(t, install("-plugin=bridge"), combinedBridge)
+	require.Contains(t, install("-plugin=ptp"), combinedBridge)
 	require.Contains(t, h.log(), "-keep-plugin=false")
-	require.Contains(t, install("-plugin=ptp", "-keep-plugin=false"), "cnikit-ptp")
+	require.Contains(t, install("-plugin=ptp", "-keep-plugin=false"), combinedPTP)
 }
 
 func TestPodsOfTheFormerPluginAreReported(t *testing.T) {
@@ -104,7 +104,7 @@ func TestPodsOfTheFormerPluginAreReported(t *testing.T) {
 
 	h.start(t, append(flags, "-plugin=bridge")...)
 	h.awaitOnlyFindings(t, finding{Code: codes.MixedPlugins, Text: []string{"cnikit-ptp"}})
-	awaitFileText(t, h.conflist(), "cnikit-bridge", 1)
+	awaitFileText(t, h.conflist(), combinedBridge, 1)
 	bridged := h.runPod(t, "new")
 	require.NoError(t, old.ns.Remove())
 	h.stop(t)
@@ -113,7 +113,7 @@ func TestPodsOfTheFormerPluginAreReported(t *testing.T) {
 	h.awaitOnlyFindings(t, finding{Code: codes.FormerBridge, Subject: "cni0", Text: []string{"former plugin"}})
 
 	// Once it is empty, our own bridge does no harm.
-	h.awaitConflistWith(t, "cnikit-ptp")
+	h.awaitConflistWith(t, combinedPTP)
 	require.NoError(t, bridged.del(t))
 	requireFinding(t, h.awaitOnlyFindings(t).NoteFindings, finding{Code: codes.FormerBridge, Subject: "cni0"})
 	h.addPod(t, "one").reach(t, h.addPod(t, "other").ips[0])

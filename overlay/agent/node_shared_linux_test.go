@@ -61,23 +61,31 @@ func TestAnAppendedPluginStays(t *testing.T) {
 
 	marked := "\ufeff" + theirs // as some editors save it
 	require.NoError(t, install.WriteFile(h.conflist(), install.File{Content: []byte(marked), Mode: 0o600}))
-	h.awaitChained(t, portmapType, "mesh")
+	h.awaitChained(t, "mesh")
 
-	h.editPlugins(t, func(plugins []any) []any { return slices.Delete(plugins, 1, 2) })
-	h.awaitChained(t, portmapType, "mesh")
+	h.editPlugins(t, func(plugins []any) []any {
+		delete(plugins[0].(map[string]any), "capabilities")
+		return plugins
+	})
+	h.awaitConflistWith(t, "portMappings")
+	h.awaitChained(t, "mesh")
 
 	h.put(t, "template", templateWith(`{"type":"tuning"}`))
 	h.restart(t, flags...)
 	h.awaitChained(t, "tuning", portmapType, "mesh")
 	require.NoError(t, os.Remove(h.path("template")))
 	h.restart(t, flags...)
-	h.awaitChained(t, portmapType, "mesh")
+	h.awaitChained(t, "mesh")
 
 	// Even an agent that keeps an earlier conflist must not bring back what an uninstaller has removed.
 	h.put(t, "template", "{{")
 	h.restart(t, flags...)
-	h.editPlugins(t, func(plugins []any) []any { return plugins[:1] })
-	h.awaitChained(t, portmapType)
+	h.editPlugins(t, func(plugins []any) []any {
+		delete(plugins[0].(map[string]any), "capabilities")
+		return plugins[:1]
+	})
+	h.awaitConflistWith(t, "portMappings")
+	h.awaitChained(t)
 }
 
 func TestForeignPluginsCount(t *testing.T) {
@@ -89,7 +97,7 @@ func TestForeignPluginsCount(t *testing.T) {
 	for file, c := range map[string]struct{ add, remove func() }{
 		h.conflist(): {
 			add:    func() { h.appendPlugin(t, "mesh") },
-			remove: func() { h.editPlugins(t, func(plugins []any) []any { return plugins[:2] }) },
+			remove: func() { h.editPlugins(t, func(plugins []any) []any { return plugins[:1] }) },
 		},
 		dropIn: {
 			add:    func() { h.put(t, "net.d/cnikit/50-mesh.conf", `{"type": "mesh"}`) },

@@ -36,7 +36,8 @@ func TestUninstallRemovesEverything(t *testing.T) {
 		"conflist " + h.conflist(), "interface cnikit.5000", "status file " + h.statusFile(),
 		"stored topology " + h.path("leases", ".cnikit-topology-cnikit"),
 		"plugin " + h.path("bin", "cnikit-bridge"), "plugin " + h.path("bin", "cnikit-ipam"),
-		"plugin " + h.path("bin", "cnikit-portmap"), "plugin " + h.path("bin", "cnikit-ptp"),
+		"plugin " + h.path("bin", "cnikit-portmap"), "plugin " + h.path("bin", combinedBridge),
+		"plugin " + h.path("bin", combinedPTP), "plugin " + h.path("bin", "cnikit-ptp"),
 	} {
 		removed += "removed " + thing + "\n"
 	}

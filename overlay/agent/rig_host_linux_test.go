@@ -123,10 +123,12 @@ const example = "../../examples/bridge-vxlan/"
 const (
 	exitOK, exitFailed, exitFindings = 0, 1, 2
 
-	defaultHTTP   = "127.0.0.1:9655"
-	defaultStatus = "/run/cnikit/status.json"
-	portmapType   = "cnikit-portmap"
-	loopbackType  = "loopback"
+	defaultHTTP    = "127.0.0.1:9655"
+	defaultStatus  = "/run/cnikit/status.json"
+	portmapType    = "cnikit-portmap"
+	combinedBridge = "cnikit-portmap-bridge"
+	combinedPTP    = "cnikit-portmap-ptp"
+	loopbackType   = "loopback"
 )
 
 func exists(path string) bool {

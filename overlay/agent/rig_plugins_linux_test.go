@@ -19,7 +19,10 @@ import (
 )
 
 // defaultPlugins returns the executables that the agent installs by default.
-func defaultPlugins() []string {
+func defaultPlugins() []string { return append(separatePlugins(), combinedBridge, combinedPTP) }
+
+// separatePlugins returns the default plugins except for the combined ones, which the last release lacks.
+func separatePlugins() []string {
 	return []string{"cnikit-bridge", "cnikit-ipam", portmapType, "cnikit-ptp"}
 }
 
@@ -48,9 +51,14 @@ func (h *host) pluginFlags(t testing.TB, flags ...string) []string {
 
 // callPlugins acts as the container runtime: fn gets a runner for the installed plugins, and the current conflist.
 func (h *host) callPlugins(t testing.TB, fn func(chain.Runner, *chain.List) error) error {
+	return fn(h.node.Runner(t, h.path("bin"), h.path("cache")), h.runtimeList(t))
+}
+
+// runtimeList returns the current conflist with its drop-ins.
+func (h *host) runtimeList(t testing.TB) *chain.List {
 	list, err := chain.LoadNetwork(h.path("net.d"), "cnikit")
 	require.NoError(t, err)
-	return fn(h.node.Runner(t, h.path("bin"), h.path("cache")), list)
+	return list
 }
 
 // runtimeStatus returns the error of STATUS.

@@ -90,7 +90,7 @@ func TestContainersLeaveTheirLastWords(t *testing.T) {
 
 // The Dockerfile names each plugin, and "make image" takes their names from the folders.
 func TestImagesHaveEveryPlugin(t *testing.T) {
-	all := slices.Collect(maps.Keys(plugins.All()))
+	all := slices.AppendSeq([]string{"cnikit-portmap-bridge", "cnikit-portmap-ptp"}, maps.Keys(plugins.All()))
 	links := matches(t, manifest(t, "Dockerfile"), `^RUN ln -s cnikit-bridge /out/(.*)$`)
 	require.ElementsMatch(t, all, append(links, "cnikit-bridge"))
 

@@ -2,6 +2,7 @@ package plugins
 
 import (
 	"encoding/json"
+	"maps"
 	"os/exec"
 	"regexp"
 	"runtime"
@@ -19,7 +20,7 @@ import (
 // its plugin.
 func TestProgramsOfPlugins(t *testing.T) {
 	testenv.Long(t)
-	for name := range All() {
+	for _, name := range slices.AppendSeq(combinedTypes(), maps.Keys(All())) {
 		program := cnitest.Build(t, "../"+name)
 		cmd := exec.CommandContext(t.Context(), program)
 		cmd.Env = []string{"CNI_COMMAND=VERSION"}
@@ -34,6 +35,7 @@ func TestProgramsOfPlugins(t *testing.T) {
 		require.Contains(t, string(out), map[string]string{
 			"cnikit-bridge": "bridge", "cnikit-ipam": "address", "cnikit-ptp": "routes", "cnikit-portmap": "ports",
 			"cnikit-loopback": "lo interface", "cnikit-bandwidth": "limits the bandwidth", "cnikit-notices": "reports pods",
+			"cnikit-portmap-bridge": "ports", "cnikit-portmap-ptp": "ports",
 		}[name])
 	}
 }

@@ -18,7 +18,8 @@ import (
 	"github.com/cnikit/cnikit/internal/test/e2e/cluster"
 )
 
-const bridgePlugin = "cnikit-bridge"
+// bridgePlugin is the first plugin of the default conflist.
+const bridgePlugin = "cnikit-portmap-bridge"
 
 // testInstall checks that a node without a network reports this and becomes Ready through the
 // plugin's STATUS, if its runtime uses STATUS.

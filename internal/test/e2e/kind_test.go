@@ -108,7 +108,7 @@ func (k *kindCluster) requireWorkers(t *testing.T) {
 	t.Helper()
 	require.NotEmpty(t, k.on(t, k.bridge, "ip link show master cni0"))
 
-	require.Contains(t, k.on(t, k.ptp, "cat /etc/cni/net.d/10-cnikit.conflist"), `"cnikit-ptp"`)
+	require.Contains(t, k.on(t, k.ptp, "cat /etc/cni/net.d/10-cnikit.conflist"), `"cnikit-portmap-ptp"`)
 	require.Empty(t, k.on(t, k.ptp, "ip link show type bridge"))
 	k.on(t, k.ptp, "systemctl is-active systemd-resolved; systemctl is-active systemd-udevd")
 }

@@ -162,7 +162,7 @@ func (n *node) setDisk(fault string) {
 
 // A pluginHit kills a plugin, or stalls it for some seconds, when one of its threads makes a certain system call.
 type pluginHit struct {
-	Plugin  int    `json:"plugin"` // the position in the conflist
+	Plugin  int    `json:"plugin"` // the position in the conflist, where a combined plugin counts as two
 	Syscall string `json:"syscall"`
 	Count   int    `json:"count"`
 	Stall   bool   `json:"stall,omitempty"`

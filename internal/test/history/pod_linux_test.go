@@ -7,6 +7,7 @@ import (
 	"path/filepath"
 	"slices"
 	"strconv"
+	"strings"
 	"syscall"
 	"time"
 
@@ -278,7 +279,11 @@ func (p *pod) callPlugins(m *machine, call func(chain.Runner, *chain.List) error
 	e.hit, p.hit = p.hit, nil
 	p.h.mu.Unlock()
 	if e.hit != nil {
-		e.victim = list.Plugins[e.hit.Plugin].Type
+		at := e.hit.Plugin
+		if at > 0 && strings.HasPrefix(list.Plugins[0].Type, "cnikit-portmap-") {
+			at--
+		}
+		e.victim = list.Plugins[at].Type
 	}
 
 	return call(chain.Runner{Executor: e, Path: []string{binDir}, CacheDir: p.node.cache}, list)

@@ -123,6 +123,9 @@ func withPlugin(t testing.TB, plugin string, peers int, objects ...fakeapi.Objec
 	require.NoError(t, err)
 	require.Contains(t, string(conflist), "cnikit-notices")
 	require.Contains(t, string(conflist), "cnikit-portmap")
+	if *programsFlag == "" { // other programs may lack the combined plugins
+		require.Regexp(t, "^cnikit-portmap-", r.list.Plugins[0].Type)
+	}
 	return r
 }
 

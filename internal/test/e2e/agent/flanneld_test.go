@@ -2,6 +2,7 @@ package agent
 
 import (
 	"fmt"
+	"maps"
 	"os"
 	"os/exec"
 	"path/filepath"
@@ -97,7 +98,8 @@ func (s *scene) buildAsReleased() {
 	build("../../../tools/release/pins", "0", programs+"cnikit-agent", programs+"cnikit-bridge")
 	build("../flannel", "1", "github.com/flannel-io/flannel")
 
-	for plugin := range plugins.All() { // as in the image
+	combined := []string{"cnikit-portmap-bridge", "cnikit-portmap-ptp"}
+	for _, plugin := range slices.AppendSeq(combined, maps.Keys(plugins.All())) { // as in the image
 		if plugin != "cnikit-bridge" {
 			require.NoError(s, os.Symlink("cnikit-bridge", filepath.Join(s.bin, plugin)))
 		}

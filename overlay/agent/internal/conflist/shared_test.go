@@ -17,6 +17,8 @@ const (
 	portsEntry  = `{"type":"cnikit-portmap","capabilities":{"portMappings":true}}`
 	meshEntry   = `{"type":"mesh","uid":9007199254740993}`
 	tuningEntry = `{"type":"tuning"}`
+
+	combinedEntry = `{"type":"cnikit-portmap-bridge","mtu":1450,"capabilities":{"portMappings":true}}`
 )
 
 func listOf(plugins ...string) string {
@@ -34,19 +36,21 @@ func TestMerge(t *testing.T) {
 	renamed := func(list string) string { return strings.Replace(list, "pods", "other", 1) }
 
 	for name, c := range map[string]struct{ wanted, present, result string }{
-		"appended":            {ours, meshed, meshed},
-		"inserted":            {ours, listOf(bridgeEntry, meshEntry, portsEntry), listOf(bridgeEntry, meshEntry, portsEntry)},
-		"our key damaged":     {ours, strings.Replace(meshed, "1450", "1300", 1), meshed},
-		"our type damaged":    {ours, strings.Replace(meshed, BridgeType, "bridge", 1), meshed},
-		"our name damaged":    {ours, renamed(meshed), meshed},
-		"our entry doubled":   {ours, listOf(bridgeEntry, portsEntry, meshEntry, portsEntry), meshed},
-		"our entry withdrawn": {listOf(bridgeEntry), meshed, listOf(bridgeEntry, meshEntry)},
-		"invalid entries":     {ours, listOf(bridgeEntry, `{}`, `7`, `{"type":"a/b"}`, meshEntry), meshed},
-		"torn":                {ours, meshed[:len(meshed)-1], ours},
-		"another network":     {ours, renamed(listOf(tuningEntry, meshEntry)), ours},
-		"left the template":   {ours, marked(listOf(bridgeEntry, tuningEntry, meshEntry)), meshed},
-		"an earlier portmap":  {ours, strings.Replace(meshed, portmapType, "portmap", 1), meshed},
-		"joined the template": {meshed, listOf(bridgeEntry, `{"type":"mesh"}`), meshed},
+		"appended":                   {ours, meshed, meshed},
+		"inserted":                   {ours, listOf(bridgeEntry, meshEntry, portsEntry), listOf(bridgeEntry, meshEntry, portsEntry)},
+		"our key damaged":            {ours, strings.Replace(meshed, "1450", "1300", 1), meshed},
+		"our type damaged":           {ours, strings.Replace(meshed, BridgeType, "bridge", 1), meshed},
+		"our name damaged":           {ours, renamed(meshed), meshed},
+		"our entry doubled":          {ours, listOf(bridgeEntry, portsEntry, meshEntry, portsEntry), meshed},
+		"our entry withdrawn":        {listOf(bridgeEntry), meshed, listOf(bridgeEntry, meshEntry)},
+		"invalid entries":            {ours, listOf(bridgeEntry, `{}`, `7`, `{"type":"a/b"}`, meshEntry), meshed},
+		"torn":                       {ours, meshed[:len(meshed)-1], ours},
+		"another network":            {ours, renamed(listOf(tuningEntry, meshEntry)), ours},
+		"left the template":          {ours, marked(listOf(bridgeEntry, tuningEntry, meshEntry)), meshed},
+		"an earlier portmap":         {ours, strings.Replace(meshed, portmapType, "portmap", 1), meshed},
+		"joined the template":        {meshed, listOf(bridgeEntry, `{"type":"mesh"}`), meshed},
+		"combined, our name damaged": {listOf(combinedEntry), renamed(meshed), listOf(combinedEntry, meshEntry)},
+		"no longer combined":         {ours, renamed(listOf(combinedEntry, meshEntry)), meshed},
 		"a second of its type": {
 			marked(listOf(bridgeEntry, tuningEntry)), listOf(bridgeEntry, tuningEntry, tuningEntry),
 			marked(listOf(bridgeEntry, tuningEntry, tuningEntry)),
@@ -72,6 +76,7 @@ func TestPrecedenceOfDelegatingFiles(t *testing.T) {
 		"thick Multus":      {multus(`"clusterNetwork":"/host/etc/cni/net.d/10-pods.conflist"`), ""},
 		"by name":           {multus(`"clusterNetwork":"pods"`), ""},
 		"a mesh's own list": {listOf(bridgeEntry, portsEntry, meshEntry), ""},
+		"a combined copy":   {thin(listOf(combinedEntry)), ""},
 		"an outdated copy":  {thin(listOf(bridgeEntry)), "outdated copy"},
 		"another delegate":  {multus(`"clusterNetwork":"/host/etc/cni/net.d/10-flannel.conflist"`), "cluster network"},
 		"another network":   {`{"cniVersion":"1.0.0","name":"podman","type":"bridge"}`, "remove it"},
@@ -92,6 +97,15 @@ func TestPrecedenceOfDelegatingFiles(t *testing.T) {
 			assert.ErrorContains(t, found[0], c.warning)
 		})
 	}
+}
+
+func TestAnUpgradeDoesNotOutdateTheCopyOfMultus(t *testing.T) {
+	s := podSettings(t)
+	require.NoError(t, os.WriteFile(s.Path(), []byte(listOf(combinedEntry)), 0o600))
+
+	copied := listOf(bridgeEntry, portsEntry)
+	assert.False(t, s.isOutdated([]byte(copied), nil))
+	assert.True(t, s.isOutdated([]byte(strings.Replace(copied, "1450", "1400", 1)), nil))
 }
 
 func TestAMeshBehindThinMultus(t *testing.T) {

@@ -57,7 +57,8 @@ func newFullRange(t *testing.T, mainPlugin, listKeys string, pluginKeys ...strin
 
 func TestOnlyAFullRangeOfOurPluginsIsReclaimed(t *testing.T) {
 	for plugin, want := range map[string]bool{
-		"cnikit-bridge": true, "cnikit-ptp": true, "bridge": false, "macvlan": false, "other-ptp": false,
+		"cnikit-bridge": true, "cnikit-ptp": true, "cnikit-portmap-bridge": true, "cnikit-portmap-ptp": true,
+		"bridge": false, "macvlan": false, "other-ptp": false,
 	} {
 		assert.Equal(t, want, newFullRange(t, plugin, "").Needed(t.Context()), plugin)
 	}
