@@ -121,7 +121,8 @@ type Conflist struct {
 	//
 	// With a template, they also follow its other plugins up to the one for host ports. If it already names a type,
 	// that entry keeps its place and its values, and gets the keys and capabilities that it lacks. A template that
-	// has it before the plugin that sends notices is invalid.
+	// has it before the plugin that sends notices is invalid. If a template names a combined plugin, such as
+	// cnikit-portmap-bridge, host ports open before the chain runs.
 	//
 	// A plugin that a later release omits leaves the conflist. Its executable stays until uninstall, because the
 	// runtime needs it to delete the pods that it has served.
