@@ -65,7 +65,7 @@ func mainPlugin(plugins []plugin, bridge string) plugin {
 }
 
 // isOur reports whether the plugin is our bridge or ptp, alone or combined with portmap. A program may install it as
-// NAME-bridge or NAME-ptp; then the key readyFile, which other plugins lack, distinguishes it from a third-party plugin.
+// NAME-bridge or NAME-ptp; then the key readyFile, which other plugins lack, tells it from a third-party plugin.
 func (p plugin) isOur(name string) bool {
 	prefix, named := strings.CutSuffix(p.kind, "-"+name)
 	return named && (prefix == "cnikit" || prefix == "cnikit-portmap" || p.ReadyFile != "")

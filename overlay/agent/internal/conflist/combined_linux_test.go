@@ -45,7 +45,7 @@ func TestWhoGetsTheCombinedPlugin(t *testing.T) {
 	all := func(s *Settings) { s.Builtin = plugins.All() }
 	own := func(s *Settings) { s.Builtin = plugins.For("agent") }
 	chained := func(s *Settings) { s.Chain = []ChainedPlugin{{Type: "tuning"}} }
-	withoutNotices := func(s *Settings) { s.Builtin["agent-bridge"] = bridge.Plugin().Handler() }
+	plainBridge := func(s *Settings) { s.Builtin["agent-bridge"] = bridge.Plugin().Handler() }
 	template := func(s *Settings) {
 		var err error
 		s.Template, err = install.ParseTemplate(install.BridgeTemplate)
@@ -69,7 +69,7 @@ func TestWhoGetsTheCombinedPlugin(t *testing.T) {
 		"For, combined":              {"", changes{other, own, combining("agent")}, "portmap-bridge"},
 		"a program's template":       {"", changes{other, own, combining("agent"), template}, "bridge portmap"},
 		"a chained plugin":           {"", changes{other, own, combining("agent"), chained}, "bridge tuning portmap"},
-		"chained notices":            {"", changes{other, own, withoutNotices, combining("agent")}, "bridge notices portmap"},
+		"chained notices":            {"", changes{other, own, plainBridge, combining("agent")}, "bridge notices portmap"},
 	} {
 		assert.Equal(t, c.want, orderOf(madeWithPorts(t, newKeeper(t, c.template, c.changes...))), name)
 	}
@@ -136,8 +136,8 @@ func TestAnUpgradeKeepsThePluginsOfOthersInPlace(t *testing.T) {
 		separate, err = k.withAgentKeys(separate)
 		require.NoError(t, err)
 		ours := pluginsOf(separate)
-		list := strings.NewReplacer(bridgeEntry, string(ours[0]), portsEntry, string(ours[1])).Replace(listOf(c.present...))
-		present := withPlugins(separate, pluginsOf([]byte(list)))
+		rendered := strings.NewReplacer(bridgeEntry, string(ours[0]), portsEntry, string(ours[1]))
+		present := withPlugins(separate, pluginsOf([]byte(rendered.Replace(listOf(c.present...)))))
 
 		for range 2 { // the result must be stable
 			require.NoError(t, os.WriteFile(k.Path(), present, 0o600))

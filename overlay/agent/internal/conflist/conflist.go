@@ -40,7 +40,8 @@ const (
 
 // IsStandard reports whether a type is that of a plugin of the reference network.
 func IsStandard(kind string) bool {
-	return Keys{Type: kind}.Ours() || slices.Contains([]string{plugin.Type, portmapType, bandwidthType, NoticesType}, kind)
+	main := Keys{Type: kind}.Main()
+	return slices.Contains([]string{BridgeType, PTPType, plugin.Type, portmapType, bandwidthType, NoticesType}, main)
 }
 
 // Settings describe the conflist and the executables. Call [Settings.Load] before other methods.

@@ -215,8 +215,8 @@ func (s Settings) foreignFindings(foreign []foreignPlugin) (found reconcile.Find
 	return found
 }
 
-// finish combines the plugins of a rendered conflist, adds templateKey, and keeps only the CNI versions that the foreign
-// plugins support too. It returns a usable conflist even with an error, which says why versions were dropped.
+// finish combines the plugins of a rendered conflist, adds templateKey, and keeps only the CNI versions that the
+// foreign plugins support too. It returns a usable conflist even with an error, which says why versions were dropped.
 func (s Settings) finish(ctx context.Context, versions *install.Versions, rendered []byte) ([]byte, error) {
 	rendered = s.withCombined(rendered)
 	if types := s.templateTypes(rendered); len(types) > 0 {
