@@ -117,8 +117,8 @@ func (n node) openLink(link string) error {
 }
 
 // closeLoopback disables route_localnet again after the last mapping, unless the reference plugin needs it.
-// It forgets interfaces that are gone.
-func (n node) closeLoopback() error {
+// It forgets interfaces that are gone, and closes those that are leaving, such as ptp's link to a deleted container.
+func (n node) closeLoopback(leaving ...string) error {
 	links, needed, err := n.ports.Opened()
 	if len(links) == 0 {
 		return err
@@ -128,7 +128,7 @@ func (n node) closeLoopback() error {
 	besideReference := sync.OnceValue(n.ports.BesideReference) // it may read all rules of iptables
 	for _, link := range links {
 		_, linkErr := n.Link(link)
-		if linkErr == nil && needed {
+		if linkErr == nil && needed && !slices.Contains(leaving, link) {
 			continue
 		}
 

@@ -228,7 +228,7 @@ func del(ctx context.Context, r *request) error {
 		}
 
 		return n.changeLocked(ctx, func() error {
-			return errors.Join(n.ports.Delete(owner(r)), n.closeLoopback(), n.guardLoopback(targets))
+			return errors.Join(n.ports.Delete(owner(r)), n.closeLoopback(ownLink(r)), n.guardLoopback(targets))
 		})
 	}))
 }
@@ -236,7 +236,7 @@ func del(ctx context.Context, r *request) error {
 // undoMappings removes the mappings of a failed ADD.
 func (n node) undoMappings(ctx context.Context, r *request) error {
 	return ignoreUnsupported(n.changeLocked(ctx, func() error {
-		return errors.Join(n.ports.DeleteOwn(owner(r)), n.closeLoopback())
+		return errors.Join(n.ports.DeleteOwn(owner(r)), n.closeLoopback(ownLink(r)))
 	}))
 }
 
@@ -312,6 +312,9 @@ func status(context.Context, *request) error {
 func owner(r *request) nat.Owner {
 	return nat.Owner{Network: r.Network, ContainerID: r.ContainerID, IfName: r.IfName}
 }
+
+// ownLink returns the name that our main plugins give the node's end of the attachment's pair.
+func ownLink(r *request) string { return netif.HostName(r.ContainerID, r.IfName) }
 
 // wantedTargets returns the first address of each family that the container's interface has, with the ports that
 // lead to it.
