@@ -78,7 +78,8 @@ func scan(n Network) (scanResult, error) {
 // paired reports whether the plugin connects each container to the host by a veth or netkit pair. A plugin named like
 // mynet-ptp may be a third party's, so it counts only if the alias of one such pair names the network.
 func (n Network) paired(links []link) bool {
-	if slices.Contains([]string{"bridge", "ptp", "cnikit-bridge", "cnikit-ptp"}, n.Plugin) {
+	known := []string{"bridge", "ptp", "cnikit-bridge", "cnikit-ptp", "cnikit-portmap-bridge", "cnikit-portmap-ptp"}
+	if slices.Contains(known, n.Plugin) {
 		return true
 	}
 
