@@ -96,8 +96,6 @@ func Main() {
 		fmt.Fprintf(os.Stderr, "CNI %s plugin %s\n", versions[len(versions)-1], describeBuild())
 	}
 
-	runtime.GOMAXPROCS(1) // the steps are sequential, and further threads only cost wake-ups
-
 	all := All()
 	all["cnikit-portmap-bridge"] = cni.Chain(all["cnikit-bridge"], all["cnikit-portmap"])
 	all["cnikit-portmap-ptp"] = cni.Chain(all["cnikit-ptp"], all["cnikit-portmap"])
