@@ -238,11 +238,13 @@ func (g *gate) admit(record server.Attachment) error {
 	}
 	wait.Notify(g.podsChanged)
 
+	// The pod waits for both its anti-spoofing rules and its policy rules, and neither depends on the other.
+	restricted := wait.Start(func() error { return g.restrictLink(record.Link) })
 	if g.attaches(pod) {
 		g.attachPod(pod.Attachment)
 	}
-	g.node.Flush() // the engine writes the policy rules while we restrict the link
-	return g.restrictLink(record.Link)
+	g.node.Flush()
+	return restricted()
 }
 
 func sameLink(a, b guard.Link) bool {
