@@ -119,7 +119,8 @@ func (x *Host) followHazards(ctx context.Context, host *extension.Host) {
 			x.emptiedMaps())
 
 		before := x.hazards.Swap(&found)
-		if before == nil || !slices.Equal(*before, found) || !reflect.DeepEqual(s, last) {
+		sameStatus := reflect.DeepEqual(s, last) //nolint:govet // an error with other content is a change, too
+		if before == nil || !slices.Equal(*before, found) || !sameStatus {
 			wait.Notify(x.changed)
 		}
 		last = s
