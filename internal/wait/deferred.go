@@ -26,23 +26,23 @@ type Deferred struct {
 
 type deferredKey struct{}
 
-// WithDeferred returns a context in which [Finish] leaves its step to d.
+// WithDeferred returns a context in which [Defer] leaves steps to d.
 func WithDeferred(ctx context.Context, d *Deferred) context.Context {
 	return context.WithValue(ctx, deferredKey{}, d)
 }
 
-// Finish runs the last step of a call and returns its error. If the caller has asked for it with [WithDeferred], Finish
-// only starts the step and returns nil.
-func Finish(ctx context.Context, step func() error) error {
+// Defer starts the last step of a call and returns true, if the caller has asked for that with [WithDeferred]. The caller
+// then gets the step's error, and must undo the call. Otherwise Defer does nothing.
+func Defer(ctx context.Context, step func() error) bool {
 	d, ok := ctx.Value(deferredKey{}).(*Deferred)
 	if !ok {
-		return step()
+		return false
 	}
 
 	d.mu.Lock()
 	defer d.mu.Unlock()
 	d.waits = append(d.waits, Start(step))
-	return nil
+	return true
 }
 
 // Wait waits for the steps that have started since its last call, and joins their errors.

@@ -18,13 +18,13 @@ func TestStartContinuesAPanicInTheCaller(t *testing.T) {
 	require.PanicsWithValue(t, "in the background", func() { _ = wait() })
 }
 
-func TestFinishLeavesItsErrorToTheCallerThatAsks(t *testing.T) {
+func TestDeferLeavesItsErrorToTheCallerThatAsks(t *testing.T) {
 	failed := errors.New("no disk")
-	require.Equal(t, failed, Finish(t.Context(), func() error { return failed }))
+	require.False(t, Defer(t.Context(), func() error { return failed }))
 
 	var d Deferred
 	proceed := make(chan struct{})
-	require.NoError(t, Finish(WithDeferred(t.Context(), &d), func() error {
+	require.True(t, Defer(WithDeferred(t.Context(), &d), func() error {
 		<-proceed
 		return failed
 	}))

@@ -6,6 +6,7 @@ import (
 	"os"
 	"path/filepath"
 	"slices"
+	"syscall"
 	"testing"
 
 	"github.com/stretchr/testify/assert"
@@ -13,6 +14,7 @@ import (
 
 	"github.com/cnikit/cnikit/internal/flock"
 	"github.com/cnikit/cnikit/internal/test/testenv"
+	"github.com/cnikit/cnikit/internal/wait"
 	"github.com/cnikit/cnikit/ipam"
 )
 
@@ -137,6 +139,24 @@ func TestLateSync(t *testing.T) {
 	eyes.reset()
 	allocate(t, p, "four") // the first call may have been killed before it synced
 	requireOrder(t, eyes.order, "fsync", "syncdir")
+}
+
+// The caller already uses the address, so nobody else may get it before the caller's DEL.
+func TestALeaseStaysIfItsDeferredSyncFails(t *testing.T) {
+	s, p, eyes := watched(t, Options{LateSync: true})
+	before := len(leasesOf(t, s))
+	returned := make(chan struct{})
+	eyes.onSync = func() {
+		<-returned
+		eyes.fail, eyes.errno = eyes.seen+1, syscall.EIO
+	}
+
+	var syncs wait.Deferred
+	_, err := p.Allocate(wait.WithDeferred(t.Context(), &syncs), ipam.Owner{ContainerID: "four", IfName: "eth0"}, ipam.Options{})
+	close(returned)
+	require.NoError(t, err)
+	require.ErrorIs(t, syncs.Wait(), syscall.EIO)
+	require.Len(t, leasesOf(t, s), before+1)
 }
 
 func TestLastOfAnyLength(t *testing.T) {

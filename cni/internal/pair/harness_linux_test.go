@@ -55,6 +55,7 @@ type node struct {
 	keys         string // further keys of the configuration, each after a comma
 	ranges       string // of the IPAM plugin
 	routes       string // further routes of the IPAM plugin, each after a comma
+	keepSource   bool   // no ipMasq
 	delegates    cni.Builtin
 }
 
@@ -71,11 +72,11 @@ func newNode(t *testing.T, kind string) *node {
 func (n *node) handle(name string, command cni.Command, p *pod) error {
 	b, r := bridge.Plugin(), ptp.Plugin()
 	b.Delegates, r.Delegates = n.delegates, n.delegates
-	config := fmt.Sprintf(`{"cniVersion": "1.1.0", "name": "pods", "type": %q, "isGateway": true, "hairpinMode": true, "ipMasq": true, "macspoofchk": true,
+	config := fmt.Sprintf(`{"cniVersion": "1.1.0", "name": "pods", "type": %q, "isGateway": true, "hairpinMode": true, "ipMasq": %t, "macspoofchk": true,
 		"ipam": {"type": "cnikit-ipam", "dataDir": %q, "ranges": %s,
 			"routes": [{"dst": "0.0.0.0/0"}, {"dst": "::/0"}%s]},
-		"runtimeConfig": {"portMappings": [{"hostPort": %d, "containerPort": 80, "protocol": "tcp"}, {"hostPort": %[5]d, "containerPort": 80, "protocol": "udp"}]}`,
-		name, n.leases, n.ranges, n.routes, p.port) + n.keys
+		"runtimeConfig": {"portMappings": [{"hostPort": %d, "containerPort": 80, "protocol": "tcp"}, {"hostPort": %[6]d, "containerPort": 80, "protocol": "udp"}]}`,
+		name, !n.keepSource, n.leases, n.ranges, n.routes, p.port) + n.keys
 	if command == cni.CommandCheck || command == cni.CommandAdd && name == "portmap" {
 		config += `, "prevResult": ` + string(p.result)
 	}

@@ -56,6 +56,7 @@ func (n *node) isUp(p *pod) bool {
 // The node's lock holds up the last step of the configuration, which enables forwarding. The notice releases it.
 func TestThePodIsConfiguredWhileTheAgentWorks(t *testing.T) {
 	n, p := newNode(t, "ptp"), newPod(t, 8080)
+	n.keepSource = true // the rules would wait for the lock, too
 	for _, forwarding := range []string{"net/ipv4/ip_forward", "net/ipv6/conf/all/forwarding"} {
 		_, err := n.links.SetSysctl(forwarding, "0")
 		require.NoError(t, err)
@@ -94,7 +95,10 @@ func (l lateIPAM) Handle(ctx context.Context, inv cni.Invocation) ([]byte, error
 	if err != nil || inv.Command != cni.CommandAdd {
 		return out, err
 	}
-	return out, wait.Finish(ctx, l.step)
+	if !wait.Defer(ctx, l.step) {
+		return nil, errors.New("the caller does not take over the waiting")
+	}
+	return out, nil
 }
 
 func TestAFailureOfAnyOverlappingStepUndoesTheOthers(t *testing.T) {
