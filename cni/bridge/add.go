@@ -105,11 +105,18 @@ func (a *attachment) connectFirst(ctx context.Context) error {
 
 // configure protects the port, and configures the container's side and the node's forwarding.
 func (a *attachment) configure(ctx context.Context) error {
-	if err := a.protect(); err != nil || a.config.DisableContainerInterface {
+	if err := a.protect(); err != nil {
 		return err
 	}
-	if err := a.Configure(); err != nil || !a.config.gateway() {
+	if a.config.DisableContainerInterface {
+		return nil
+	}
+
+	if err := a.Configure(); err != nil {
 		return err
+	}
+	if !a.config.gateway() {
+		return nil
 	}
 	return a.Forward(ctx, a.config.gatewayName())
 }
@@ -119,8 +126,11 @@ func (a *attachment) configureAndStart(ctx context.Context) error {
 	if err := a.Prepare(ctx, func() error { return a.configure(ctx) }); err != nil {
 		return err
 	}
-	if err := a.Host.SetUp(); err != nil || a.config.DisableContainerInterface {
+	if err := a.Host.SetUp(); err != nil {
 		return err
+	}
+	if a.config.DisableContainerInterface {
+		return nil
 	}
 
 	if err := a.announce(ctx); err != nil {

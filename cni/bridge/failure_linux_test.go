@@ -204,3 +204,19 @@ func TestAddEnds(t *testing.T) {
 	requireCode(t, err, cni.CodeTryAgain, "lock network namespace")
 	require.Zero(t, n.ipam.held())
 }
+
+// An IPAM plugin such as dhcp sends its release through the link.
+func TestAFailedAddKeepsTheLinkForTheDelOfIPAM(t *testing.T) {
+	t.Parallel()
+	n, first, second := newNode(t), newSpace(t, "c1"), newSpace(t, "c2")
+	probe := config("enabledad", true, "ipam", map[string]any{"type": "dhcp"})
+	n.ipam.subnets = parse("fd00:1::/64")
+	taken := n.mustAdd(t, first, "eth0", probe).IPs[0].Address
+
+	hadLink := false
+	n.ipam.answer = func(given *cni.Result) { given.IPs[0].Address = taken }
+	n.ipam.onDel = func() { hadLink = second.link(t, "eth0") != nil }
+	_, err := n.add(second, "eth0", probe)
+	require.ErrorContains(t, err, "another host")
+	require.True(t, hadLink)
+}

@@ -18,7 +18,7 @@ const (
 	maxAttempts = 4096
 )
 
-// Allocate runs the IPAM plugin, if configured, and sets the layout. The leases may reach the disk only in
+// Allocate runs the IPAM plugin, if configured, and sets the layout. The leases are certain to be on disk only after
 // [Attachment.Prepare].
 //
 // The leases do not list the containers of a former network, and may have been lost. So Allocate releases an address

@@ -42,32 +42,24 @@ func (n notifier) run(ctx context.Context, command func(*cni.Delegate, context.C
 	return command(n(ctx, nil), ctx)
 }
 
-// Prepare does all that must precede the first packet, so that the caller can set the node's end up afterwards. It runs
-// the plugin's own configure, tells the plugin of the key "notify", adds the rules, and waits until the leases are on
+// Prepare does all that must precede the first packet, so that the caller can set the node's end up afterwards. It adds
+// the rules, runs the plugin's own configure, tells the plugin of the key "notify", and waits until the leases are on
 // disk.
 //
-// configure may run on another goroutine, so it must not register undo steps. Its settings disappear with the link.
+// configure may run on another goroutine, so it must not register undo steps. What it sets must disappear with the link.
 func (a *Attachment) Prepare(ctx context.Context, configure func() error) error {
-	err := a.notifyWhile(ctx, func() error {
-		if err := configure(); err != nil {
-			return err
-		}
-		return a.removeStaleRules(ctx)
-	})
-	if err != nil {
-		return err
-	}
 	if err := a.addRules(ctx); err != nil {
 		return err
 	}
-
-	a.deleteLinkFirst()
+	if err := a.configureAndNotify(ctx, configure); err != nil {
+		return err
+	}
 	return a.leaseSyncs.Wait()
 }
 
-// notifyWhile configures the attachment while the node agent works on its notice. Any other plugin may look into the
-// container, so it gets the ADD afterwards.
-func (a *Attachment) notifyWhile(ctx context.Context, configure func() error) error {
+// configureAndNotify configures the attachment while the node agent works on its notice. Any other notified plugin may
+// look into the container, so it gets the ADD afterwards.
+func (a *Attachment) configureAndNotify(ctx context.Context, configure func() error) error {
 	if a.Notify != noticesType {
 		if err := configure(); err != nil {
 			return err
@@ -88,8 +80,6 @@ func (a *Attachment) SwitchOn(ctx context.Context) error {
 	if err := a.sendNotice(ctx); err != nil {
 		return err
 	}
-
-	a.deleteLinkFirst()
 	return a.Host.SetUp()
 }
 
@@ -103,14 +93,13 @@ func (a *Attachment) sendNotice(ctx context.Context) error {
 	if err != nil {
 		return err
 	}
-	_, err = a.notify(ctx, result).Add(ctx)
-	return err
-}
+	if _, err := a.notify(ctx, result).Add(ctx); err != nil {
+		return err
+	}
 
-// deleteLinkFirst makes a failed ADD delete the link before it undoes the steps so far, so that their rules cover the
-// last packet too. Undo steps run in reverse.
-func (a *Attachment) deleteLinkFirst() {
+	// Undo steps run in reverse, so the link goes before that plugin's DEL, and its rules cover the last packet too.
 	a.Undo("delete the link", func(_ context.Context, node *netif.Namespace) error {
 		return node.Named(a.HostName()).Delete()
 	})
+	return nil
 }

@@ -58,8 +58,12 @@ func (a *Attachment) openRules() (err error) {
 }
 
 // addRules adds the configured rules: masquerading of the container's addresses, and a check of the source MAC address
-// at the node's end.
+// at the node's end. First it removes the rules of earlier containers with the same addresses.
 func (a *Attachment) addRules(ctx context.Context) error {
+	if err := a.removeStaleRules(ctx); err != nil {
+		return err
+	}
+
 	masquerade := a.Masquerade && len(a.Layout.IPs) > 0
 	if !masquerade && !a.CheckSource {
 		return nil
