@@ -240,6 +240,8 @@ func (g *gate) admit(record server.Attachment) error {
 
 	// The pod waits for both its anti-spoofing rules and its policy rules, and neither depends on the other.
 	restricted := wait.Start(func() error { return g.restrictLink(record.Link) })
+	defer restricted() //nolint:errcheck // after a panic, it must not outlast the lock
+
 	if g.attaches(pod) {
 		g.attachPod(pod.Attachment)
 	}
