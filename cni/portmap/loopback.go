@@ -117,7 +117,7 @@ func (n node) openLink(link string) error {
 }
 
 // closeLoopback disables route_localnet again after the last mapping, unless the reference plugin needs it.
-// It forgets interfaces that are gone, and closes those that are leaving, such as ptp's link to a deleted container.
+// It forgets interfaces that are gone. The leaving ones, such as ptp's link in a DEL, lose the setting in any case.
 func (n node) closeLoopback(leaving ...string) error {
 	links, needed, err := n.ports.Opened()
 	if len(links) == 0 {

@@ -26,7 +26,7 @@ func (p *PortMap) layOut() {
 	for i, f := range ruleset.Families() {
 		p.families[i] = p.addPortSets(f)
 	}
-	p.addRules = p.addPortRules
+	p.buildRules = p.addPortRules
 }
 
 // addPortRules adds the rules. They have the expressions that nft(8) writes for their text, so that CHECK still finds

@@ -14,9 +14,9 @@ type table struct {
 	sets      []*set // of attachments
 	recordDir string // directory of the records; empty if none are kept
 
-	// addRules, if set, adds the rules to the layout when they are first needed. Building them takes longer than
+	// buildRules, if set, adds the rules to the layout when they are first needed. Building them takes longer than
 	// listing the sets, which is all that a pod without host ports needs.
-	addRules func()
+	buildRules func()
 
 	// These are the changes of this handle.
 	created bool
@@ -56,9 +56,9 @@ func open(family byte, name string) (*table, error) {
 
 // withRules returns the whole layout.
 func (t *table) withRules() *ruleset.Table {
-	if add := t.addRules; add != nil {
-		t.addRules = nil
-		add()
+	if build := t.buildRules; build != nil {
+		t.buildRules = nil
+		build()
 	}
 	return t.Table
 }
