@@ -2,6 +2,7 @@ package bridge_test
 
 import (
 	"context"
+	"errors"
 	"net"
 	"net/netip"
 	"testing"
@@ -208,15 +209,12 @@ func TestAddEnds(t *testing.T) {
 // An IPAM plugin such as dhcp sends its release through the link.
 func TestAFailedAddKeepsTheLinkForTheDelOfIPAM(t *testing.T) {
 	t.Parallel()
-	n, first, second := newNode(t), newSpace(t, "c1"), newSpace(t, "c2")
-	probe := config("enabledad", true, "ipam", map[string]any{"type": "dhcp"})
-	n.ipam.subnets = parse("fd00:1::/64")
-	taken := n.mustAdd(t, first, "eth0", probe).IPs[0].Address
+	n, pod := newNode(t), newSpace(t, "c1")
+	n.ipam.late = errors.New("the last step fails")
 
 	hadLink := false
-	n.ipam.answer = func(given *cni.Result) { given.IPs[0].Address = taken }
-	n.ipam.onDel = func() { hadLink = second.link(t, "eth0") != nil }
-	_, err := n.add(second, "eth0", probe)
-	require.ErrorContains(t, err, "another host")
+	n.ipam.onDel = func() { hadLink = pod.link(t, "eth0") != nil }
+	_, err := n.add(pod, "eth0", config("ipam", map[string]any{"type": "dhcp"}))
+	require.ErrorContains(t, err, "the last step fails")
 	require.True(t, hadLink)
 }

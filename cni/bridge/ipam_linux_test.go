@@ -8,6 +8,7 @@ import (
 	"sync"
 
 	"github.com/cnikit/cnikit/cni"
+	"github.com/cnikit/cnikit/internal/wait"
 )
 
 // fakeIPAM assigns addresses of both families in turn and records their owners.
@@ -21,6 +22,7 @@ type fakeIPAM struct {
 	answer  func(*cni.Result)    // edits the result of an ADD
 	fail    error                // of every command
 	full    error                // of ADD
+	late    error                // of a deferred step of ADD, such as a sync
 	onDel   func()
 	spoiled map[string]bool // containers whose ADD fails late, see spoil
 }
@@ -42,7 +44,8 @@ func owner(r *fakeRequest) cni.Attachment {
 	return cni.Attachment{ContainerID: r.ContainerID, IfName: r.IfName}
 }
 
-func (f *fakeIPAM) add(_ context.Context, r *fakeRequest) (*cni.Result, error) {
+func (f *fakeIPAM) add(ctx context.Context, r *fakeRequest) (*cni.Result, error) {
+	wait.Defer(ctx, func() error { return f.late })
 	if f.before != nil {
 		f.before(owner(r))
 	}
