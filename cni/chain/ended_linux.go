@@ -13,7 +13,7 @@ import (
 
 	"github.com/cnikit/cnikit/cni"
 	"github.com/cnikit/cnikit/internal/kernel/netns"
-	"github.com/cnikit/cnikit/internal/kernel/nlmsg"
+	"github.com/cnikit/cnikit/internal/kernel/nl"
 )
 
 // identify returns the identity of the network namespace at a path, nil if it cannot be read.
@@ -144,31 +144,22 @@ func (f hostRefs) matchesLink(link net.Interface, required match) bool {
 	})
 }
 
-// paired reports whether the host has a veth or netkit device with this name. When in doubt, it returns true.
+// paired reports whether the host has a veth or netkit device with this name. When in doubt, it returns true. It uses
+// netlink, because the link is usually gone, and an ioctl would then make the kernel run modprobe.
 func paired(name string) bool {
 	if len(name) >= unix.IFNAMSIZ { // a result may list anything as an interface
 		return false
 	}
 
-	kind, err := linkKind(name)
-	if errors.Is(err, unix.ENODEV) {
-		return false
+	conn, err := nl.Open()
+	if err != nil {
+		return true
 	}
-	return err != nil || kind == "veth" || kind == "netkit"
-}
+	defer conn.Close()
 
-// linkKind returns the type of an interface. It uses netlink, because the link is usually gone, and an ioctl would then
-// make the kernel run modprobe. Package nl would make every runtime link a netlink library for this one request.
-func linkKind(name string) (kind string, _ error) {
-	socket := nlmsg.NewSocket()
-	defer socket.Close()
-	if err := socket.Open(unix.NETLINK_ROUTE); err != nil {
-		return "", err
+	link, err := conn.Link(name)
+	if err != nil {
+		return !errors.Is(err, nl.ErrNotFound)
 	}
-
-	request := append(make([]byte, unix.SizeofIfInfomsg), nlmsg.Text(unix.IFLA_IFNAME, name)...)
-	err := socket.Ask(unix.RTM_GETLINK, unix.NLM_F_ACK, request, func(link []byte) {
-		kind = nlmsg.Attrs(link[unix.SizeofIfInfomsg:]).Get(unix.IFLA_LINKINFO, unix.IFLA_INFO_KIND).Text()
-	})
-	return kind, err
+	return link.Type() == "veth" || link.Type() == "netkit"
 }

@@ -40,14 +40,14 @@ func TestANamespaceThatWeCannotEnterHasNotEnded(t *testing.T) {
 }
 
 // An ioctl that names an absent link makes the kernel run modprobe.
-func TestPairedNeedsNoIoctl(t *testing.T) {
+func TestPairedDoesNotAskEthtool(t *testing.T) {
 	testenv.Root(t)
 	testenv.Kernel(t, testenv.Veth)
 	path := filepath.Join(t.TempDir(), "host")
 	mountNamespace(t, path, "link add end type veth peer name peer")
 
 	require.NoError(t, netns.Within(path, func() error {
-		if err := denyIoctl(); err != nil {
+		if err := denyEthtool(); err != nil {
 			return err
 		}
 		for name, want := range map[string]bool{"end": true, "lo": false, "gone": false, "a-name-that-is-too-long": false} {
@@ -57,13 +57,15 @@ func TestPairedNeedsNoIoctl(t *testing.T) {
 	}))
 }
 
-// denyIoctl makes each ioctl of the calling thread fail.
-func denyIoctl() error {
+// denyEthtool makes each ethtool request of the calling thread fail.
+func denyEthtool() error {
 	runtime.LockOSThread() // The filter cannot be removed, so the thread must end with its goroutine.
 
 	filter := []unix.SockFilter{
 		{Code: unix.BPF_LD | unix.BPF_W | unix.BPF_ABS}, // the number of the system call
-		{Code: unix.BPF_JMP | unix.BPF_JEQ | unix.BPF_K, K: unix.SYS_IOCTL, Jf: 1},
+		{Code: unix.BPF_JMP | unix.BPF_JEQ | unix.BPF_K, K: unix.SYS_IOCTL, Jf: 3},
+		{Code: unix.BPF_LD | unix.BPF_W | unix.BPF_ABS, K: 24}, // the second argument, on a little-endian machine
+		{Code: unix.BPF_JMP | unix.BPF_JEQ | unix.BPF_K, K: unix.SIOCETHTOOL, Jf: 1},
 		{Code: unix.BPF_RET | unix.BPF_K, K: unix.SECCOMP_RET_ERRNO | uint32(unix.EPERM)},
 		{Code: unix.BPF_RET | unix.BPF_K, K: unix.SECCOMP_RET_ALLOW},
 	}

@@ -1,19 +1,17 @@
 package attach
 
 import (
-	"encoding/binary"
 	"errors"
 	"fmt"
+	"slices"
 
 	"github.com/cilium/ebpf"
 	"github.com/cilium/ebpf/link"
 	"github.com/vishvananda/netlink"
-	nlsys "github.com/vishvananda/netlink/nl"
 	"golang.org/x/sys/unix"
 
 	"github.com/cnikit/cnikit/internal/advice"
 	"github.com/cnikit/cnikit/internal/kernel/nl"
-	"github.com/cnikit/cnikit/internal/kernel/nlmsg"
 )
 
 // filterSite is the site of Clsact: one handle of one priority in chain 0.
@@ -50,62 +48,9 @@ func (s filterSite) key() string {
 
 // filters returns the filters of chain 0, in which packets begin, in the order in which they run. Each chain has its
 // own priorities and handles.
-//
-// A host reads each pod's filters every few seconds, so this uses a bare socket, which is cheaper than an [nl.Conn].
-func (s filterSite) filters() (all []listedFilter, err error) {
-	socket := nlmsg.NewSocket()
-	defer socket.Close()
-	if err := socket.Open(unix.NETLINK_ROUTE); err != nil {
-		return nil, fmt.Errorf("open route netlink: %w", err)
-	}
-
-	request := nlsys.TcMsg{Ifindex: int32(s.device.index), Parent: s.attrs().Parent}
-	err = socket.Ask(unix.RTM_GETTFILTER, unix.NLM_F_DUMP, request.Serialize(), func(body []byte) {
-		if f, ok := parseFilter(body); ok && f.chain == 0 {
-			all = append(all, f)
-		}
-	})
-	if err != nil {
-		return nil, fmt.Errorf("list filters: %w", err)
-	}
-	return all, nil
-}
-
-// listedFilter is a TC filter of any tool.
-type listedFilter struct {
-	kind               string
-	chain, handle      uint32
-	priority, protocol uint16
-
-	// Only the kind "bpf" has these fields. A classic BPF filter has no program ID.
-	entry
-	directAction bool
-}
-
-// parseFilter decodes a message of a dump. It returns false for the heading that precedes the filters of a priority.
-func parseFilter(body []byte) (f listedFilter, ok bool) {
-	header, attrs := nlsys.DeserializeTcMsg(body), nlmsg.Attrs(body[nlsys.SizeofTcMsg:])
-	options := attrs.Get(nlsys.TCA_OPTIONS)
-	priority, protocol := netlink.MajorMinor(header.Info)
-
-	f = listedFilter{
-		kind: attrs.Get(nlsys.TCA_KIND).Text(), chain: nativeNumber(attrs.Get(nlsys.TCA_CHAIN)), handle: header.Handle,
-		priority: priority, protocol: nlsys.Swap16(protocol),
-	}
-	if f.kind == "bpf" {
-		f.program = ebpf.ProgramID(nativeNumber(options.Get(nlsys.TCA_BPF_ID)))
-		f.label = options.Get(nlsys.TCA_BPF_NAME).Text()
-		f.directAction = nativeNumber(options.Get(nlsys.TCA_BPF_FLAGS))&nlsys.TCA_BPF_FLAG_ACT_DIRECT != 0
-	}
-	return f, options != nil
-}
-
-// nativeNumber returns 0 for a missing attribute.
-func nativeNumber(value nlmsg.Attrs) uint32 {
-	if len(value) != 4 {
-		return 0
-	}
-	return binary.NativeEndian.Uint32(value)
+func (s filterSite) filters() ([]nl.Filter, error) {
+	all, err := nl.ListFilters(s.device.index, s.attrs().Parent)
+	return slices.DeleteFunc(all, func(f nl.Filter) bool { return f.Chain != 0 }), err
 }
 
 // entries returns the program at the point's priority and handle, if any.
@@ -119,20 +64,20 @@ func (s filterSite) entries() ([]entry, error) {
 	if i < 0 {
 		return nil, err
 	}
-	return []entry{filters[i].entry}, nil
+	return []entry{{program: ebpf.ProgramID(filters[i].Program), label: filters[i].Name}}, nil
 }
 
 // find returns the index of the point's filter, or -1. It fails with ErrTaken if the priority holds an incompatible
 // filter.
-func (s filterSite) find(filters []listedFilter) (int, error) {
+func (s filterSite) find(filters []nl.Filter) (int, error) {
 	want := s.attrs()
 	for i, f := range filters {
 		switch {
-		case f.priority != want.Priority:
-		case f.kind != "bpf", f.protocol != want.Protocol, f.handle == want.Handle && !f.directAction:
+		case f.Priority != want.Priority:
+		case f.Kind != "bpf", f.Protocol != want.Protocol, f.Handle == want.Handle && !f.DirectAction:
 			return -1, fmt.Errorf("%w: the priority is in use by a filter of another kind or protocol: %w",
 				ErrTaken, advice.SetPriority)
-		case f.handle == want.Handle:
+		case f.Handle == want.Handle:
 			return i, nil
 		}
 	}

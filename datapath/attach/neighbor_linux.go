@@ -62,7 +62,7 @@ func (s filterSite) ahead(name string) ([]Program, error) {
 	if own == 0 && len(listed) == 0 {
 		return nil, nil
 	}
-	if p, err := programOf(filters[own].program); err != nil || p.Name != name {
+	if p, err := programOf(ebpf.ProgramID(filters[own].Program)); err != nil || p.Name != name {
 		return nil, except(err, fs.ErrNotExist)
 	}
 
@@ -71,9 +71,9 @@ func (s filterSite) ahead(name string) ([]Program, error) {
 		return nil, err
 	}
 	for _, f := range filters[:own] {
-		p := Program{Name: f.kind}
-		if f.program != 0 {
-			if p, err = programOf(f.program); errors.Is(err, fs.ErrNotExist) {
+		p := Program{Name: f.Kind}
+		if f.Program != 0 {
+			if p, err = programOf(ebpf.ProgramID(f.Program)); errors.Is(err, fs.ErrNotExist) {
 				continue
 			} else if err != nil {
 				return nil, err

@@ -2,11 +2,14 @@ package nl
 
 import (
 	"errors"
+	"fmt"
 	"slices"
 
 	"github.com/vishvananda/netlink"
 	nlsys "github.com/vishvananda/netlink/nl"
 	"golang.org/x/sys/unix"
+
+	"github.com/cnikit/cnikit/internal/kernel/nlmsg"
 )
 
 // AddClsact adds a clsact qdisc, which holds filters for both directions, to a link that lacks one. If an ingress qdisc
@@ -41,6 +44,57 @@ func (c *Conn) Filters(l netlink.Link, parent uint32) ([]netlink.Filter, error) 
 	return dump(c, "list", "filters of "+describe(l), func() ([]netlink.Filter, error) {
 		return c.plain.FilterList(l, parent)
 	})
+}
+
+// A Filter is the outline of a TC filter of any tool.
+type Filter struct {
+	Kind               string
+	Chain, Handle      uint32
+	Priority, Protocol uint16
+
+	// Only the kind "bpf" has these fields. A classic BPF filter has no program ID.
+	Program      uint32
+	Name         string
+	DirectAction bool
+}
+
+// ListFilters is [Conn.Filters] for callers that poll, in the namespace of the calling thread. It needs only one socket,
+// and decodes little. A missing link has no filters.
+func ListFilters(index int, parent uint32) (all []Filter, _ error) {
+	s := nlmsg.NewSocket()
+	defer s.Close()
+	if err := s.Open(unix.NETLINK_ROUTE); err != nil {
+		return nil, fmt.Errorf("open route netlink: %w", err)
+	}
+
+	request := nlsys.TcMsg{Ifindex: int32(index), Parent: parent}
+	err := s.Ask(unix.RTM_GETTFILTER, unix.NLM_F_DUMP, request.Serialize(), func(body []byte) {
+		if f, ok := decodeFilter(body); ok {
+			all = append(all, f)
+		}
+	})
+	if err != nil {
+		return nil, fmt.Errorf("list filters: %w", err)
+	}
+	return all, nil
+}
+
+// decodeFilter decodes a message of a dump. It returns false for the heading that precedes the filters of a priority.
+func decodeFilter(body []byte) (f Filter, ok bool) {
+	header, attrs := nlsys.DeserializeTcMsg(body), nlmsg.Attrs(body[nlsys.SizeofTcMsg:])
+	options := attrs.Get(nlsys.TCA_OPTIONS)
+	priority, protocol := netlink.MajorMinor(header.Info)
+
+	f = Filter{
+		Kind: attrs.Get(nlsys.TCA_KIND).Text(), Chain: uint32(int32At(attrs.Get(nlsys.TCA_CHAIN), 0)),
+		Handle: header.Handle, Priority: priority, Protocol: nlsys.Swap16(protocol),
+	}
+	if f.Kind == "bpf" {
+		f.Program = uint32(int32At(options.Get(nlsys.TCA_BPF_ID), 0))
+		f.Name = options.Get(nlsys.TCA_BPF_NAME).Text()
+		f.DirectAction = uint32(int32At(options.Get(nlsys.TCA_BPF_FLAGS), 0))&nlsys.TCA_BPF_FLAG_ACT_DIRECT != 0
+	}
+	return f, options != nil
 }
 
 // AddFilter adds a filter. If a filter with its priority and handle exists, the error matches [ErrExists].
