@@ -63,6 +63,8 @@ func (c claim) takenSet() string { return c.name + "_taken" }
 
 // layOut declares the sets and chains. The rules match the packet inside a VLAN tag too, because receivers ignore a tag
 // with the ID 0.
+//
+// The rules must equal those of release ab251a6772, whose agent rewrites any others, and fails at our sets.
 func (t *Table) layOut(ranges []netip.Prefix) {
 	t.Needs = "the family bridge of nf_tables, and the modules nft_meta_bridge and nft_counter"
 	t.Sets[portSet] = nft.Set{Type: nft.SetType{}.Of(nft.InLink)}
@@ -109,10 +111,8 @@ func (t *Table) layOut(ranges []netip.Prefix) {
 
 	// The anti-spoofing rules of policies go first, so that they can name a pod.
 	all := t.Chain("prerouting", nft.Filter(nft.Prerouting, ruleset.PriorityRaw+1))
-
-	// Most frames leave here. The kernel tests for equality much faster than for a range.
-	all.Rule("TCP", nft.Is(nft.Protocol, unix.IPPROTO_TCP), nft.Accept())
-	all.Rule("UDP", nft.Is(nft.Protocol, unix.IPPROTO_UDP), nft.Accept())
+	all.Rule("TCP to UDP, which is most traffic",
+		nft.Between(nft.Protocol, []byte{unix.IPPROTO_TCP}, []byte{unix.IPPROTO_UDP}), nft.Accept())
 	all.Rule("ports of pods", nft.Is(nft.InGroup, binary.NativeEndian.AppendUint32(nil, Group)...),
 		nft.In(portSet, nft.InLink), nft.Goto(pods.Name))
 }

@@ -77,6 +77,8 @@ func newTable(conn *nft.Conn, bridged, audit bool) *table {
 //
 // A commit changes the sets even for a packet that is already in the hook. The packet could find its link in one state
 // and miss its IP in the other, so the rules repeat the first of these lookups before they report it.
+//
+// The bridge's rules must equal those of release ab251a6772. Its plugins and agent rewrite any others, and fail at our sets.
 func (t *table) addRules(audit bool) {
 	const port = nft.InLink
 	pass, refuse := nft.Accept(), nft.Drop()
@@ -94,9 +96,9 @@ func (t *table) addRules(audit bool) {
 
 	only4, only6 := ruleset.Families()[0].Only(), ruleset.Families()[1].Only()
 	if t.bridged {
-		only4, only6 = nft.Is(nft.EtherType, 0x08, 0x00), nft.Is(nft.EtherType, 0x86, 0xdd)
+		only4, only6 = nft.Is(nft.FrameType, 0x08, 0x00), nft.Is(nft.FrameType, 0x86, 0xdd)
 	}
-	arp := nft.Is(nft.EtherType, 0x08, 0x06)
+	arp := nft.Is(nft.FrameType, 0x08, 0x06)
 	icmp := slices.Concat(only6, nft.Is(nft.Protocol, unix.IPPROTO_ICMPV6))
 	linkLocal := nft.RangeOf(netip.MustParsePrefix("fe80::/64"))
 	first, last := linkLocal.First.AsSlice(), linkLocal.Last.AsSlice()
@@ -106,13 +108,10 @@ func (t *table) addRules(audit bool) {
 	if !t.bridged { // most routed packets do not come from local pods, so let them pass first
 		others()
 	} else {
-		// Tags come first, because the later rules match the packet inside a tag. Only the Ethernet header shows a tag,
-		// and the kernel reads it slowly, so an IPv4 frame pays for that only once.
-		tags := t.Chain("tags", nft.Hook{})
-		tags.Rule("VLAN tags", nft.Is(nft.FrameType, 0x81, 0x00), nft.In(portSet, port), report)
-		tags.Rule("service VLAN tags", nft.Is(nft.FrameType, 0x88, 0xa8), nft.In(portSet, port), report)
-		c.Rule("frames that may have a tag",
-			nft.IsNot(nft.FrameType, 0x08, 0x00), nft.IsNot(nft.FrameType, 0x86, 0xdd), nft.Jump(tags.Name))
+		// The final rule is not enough for VLAN frames: once nft(8) has saved and reloaded the rules, they match the
+		// packet inside the tag.
+		c.Rule("VLAN tags", nft.Is(nft.FrameType, 0x81, 0x00), nft.In(portSet, port), report)
+		c.Rule("service VLAN tags", nft.Is(nft.FrameType, 0x88, 0xa8), nft.In(portSet, port), report)
 	}
 
 	c.Rule("own IPv4 addresses", only4, nft.In(sourceSet4, port, nft.Source4), pass)
