@@ -30,7 +30,10 @@ func TestInGuests(t *testing.T) {
 	for _, kernel := range guest.Kernels(t) {
 		t.Run(kernel, func(t *testing.T) {
 			t.Parallel()
-			o := guest.Options{Kernel: kernel, Files: guestFiles(t), Env: guest.ScaledDown(t, kernel), Timeout: 20 * time.Minute}
+			o := guest.Options{
+				Kernel: kernel, Modules: []string{"sch_ingress", "cls_bpf"}, Files: guestFiles(t),
+				Env: guest.ScaledDown(t, kernel), Timeout: 20 * time.Minute,
+			}
 			if testenv.Scale(t, 1) > 1 {
 				o.Timeout = 50 * time.Minute
 			}
