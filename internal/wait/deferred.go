@@ -31,8 +31,8 @@ func WithDeferred(ctx context.Context, d *Deferred) context.Context {
 	return context.WithValue(ctx, deferredKey{}, d)
 }
 
-// Defer starts the last step of a call and returns true, if the caller has asked for that with [WithDeferred]. The caller
-// then gets the step's error, and must undo the call. Otherwise Defer does nothing.
+// Defer starts the last step of a call and returns true, if the caller has asked for that with [WithDeferred]. The
+// caller then gets the step's error, and must undo the call. Otherwise Defer does nothing.
 func Defer(ctx context.Context, step func() error) bool {
 	d, ok := ctx.Value(deferredKey{}).(*Deferred)
 	if !ok {

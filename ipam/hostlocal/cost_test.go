@@ -152,7 +152,8 @@ func TestALeaseStaysIfItsDeferredSyncFails(t *testing.T) {
 	}
 
 	var syncs wait.Deferred
-	_, err := p.Allocate(wait.WithDeferred(t.Context(), &syncs), ipam.Owner{ContainerID: "four", IfName: "eth0"}, ipam.Options{})
+	ctx := wait.WithDeferred(t.Context(), &syncs)
+	_, err := p.Allocate(ctx, ipam.Owner{ContainerID: "four", IfName: "eth0"}, ipam.Options{})
 	close(returned)
 	require.NoError(t, err)
 	require.ErrorIs(t, syncs.Wait(), syscall.EIO)

@@ -46,7 +46,7 @@ func (n notifier) run(ctx context.Context, command func(*cni.Delegate, context.C
 // the rules, runs the plugin's own configure, tells the plugin of the key "notify", and waits until the leases are on
 // disk.
 //
-// configure may run on another goroutine, so it must not register undo steps. What it sets must disappear with the link.
+// configure may run on another goroutine, so it must not register undo steps. Deleting the link must undo it.
 func (a *Attachment) Prepare(ctx context.Context, configure func() error) error {
 	if err := a.addRules(ctx); err != nil {
 		return err

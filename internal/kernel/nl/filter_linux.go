@@ -58,8 +58,8 @@ type Filter struct {
 	DirectAction bool
 }
 
-// ListFilters is [Conn.Filters] for callers that poll, in the namespace of the calling thread. It needs only one socket,
-// and decodes little. A missing link has no filters.
+// ListFilters is [Conn.Filters] for callers that poll, in the namespace of the calling thread. It needs only one
+// socket, and decodes little. A missing link has no filters.
 func ListFilters(index int, parent uint32) (all []Filter, _ error) {
 	s := nlmsg.NewSocket()
 	defer s.Close()

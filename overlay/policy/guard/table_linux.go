@@ -78,7 +78,8 @@ func newTable(conn *nft.Conn, bridged, audit bool) *table {
 // A commit changes the sets even for a packet that is already in the hook. The packet could find its link in one state
 // and miss its IP in the other, so the rules repeat the first of these lookups before they report it.
 //
-// The bridge's rules must equal those of release ab251a6772. Its plugins and agent rewrite any others, and fail at our sets.
+// The bridge's rules must equal those of release ab251a6772. Its plugins and agent rewrite any others, and fail
+// at our sets.
 func (t *table) addRules(audit bool) {
 	const port = nft.InLink
 	pass, refuse := nft.Accept(), nft.Drop()
