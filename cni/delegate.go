@@ -32,12 +32,14 @@ type Delegate struct {
 	config   ordered.Object // nil: the request's configuration
 	options  DelegateOptions
 	inv      Invocation
-	memo     *document.Memo // of the request
-	prev     *Result        // of the request
-	valid    []Attachment   // of the request
 	executor Executor
 	undo     func(what string, fn func(context.Context) error)
 	err      error // the first invalid option
+
+	// These fields come from the request that the delegate serves.
+	memo  *document.Memo
+	prev  *Result
+	valid []Attachment
 
 	netnsForDel func() (string, error)
 

@@ -22,7 +22,7 @@ type fakeIPAM struct {
 	answer  func(*cni.Result)    // edits the result of an ADD
 	fail    error                // of every command
 	full    error                // of ADD
-	late    error                // of a deferred step of ADD, such as a sync
+	late    error                // A deferred step of ADD, such as a sync, returns this error.
 	onDel   func()
 	spoiled map[string]bool // containers whose ADD fails late, see spoil
 }

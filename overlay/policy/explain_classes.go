@@ -35,8 +35,11 @@ func (c *chain) runs() (runs [][]allowRule) {
 
 // An addressClass is equal for the possible IPs of a peer that have the same verdict in any case.
 type addressClass struct {
-	only   netip.Addr // if set, the class has no other member
-	ranges string     // which of the lists of [evaluation.distinctRanges] contain the IPs
+	// only is set if the class has just this one IP.
+	only netip.Addr
+
+	// ranges records, for each list of [evaluation.distinctRanges], whether it contains the IPs of the class.
+	ranges string
 }
 
 // addressClasses returns a function that classifies the possible IPs of the peer, which must be placed at one of them.

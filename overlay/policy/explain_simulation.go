@@ -37,7 +37,7 @@ type podName struct{ namespace, name string }
 // A subjectPod is the part of an evaluation that decides the pod's IP.
 type subjectPod struct {
 	podName
-	first netip.Addr // of the pod's possible IPs
+	first netip.Addr // This is the first IP that the pod may get.
 }
 
 // A viewpoint is the part of an evaluation that decides the boundaries for a pod.

@@ -126,8 +126,8 @@ const (
 	Port // of the destination
 	TCPFlags
 	UDPLength
-	VNI     // of VXLAN, three bytes
-	VNIWord // the VNI and the reserved byte after it
+	VNI     // A VXLAN network identifier has three bytes.
+	VNIWord // This field also includes the reserved byte after the VNI.
 	ICMPType
 	Target6       // of a neighbor advertisement
 	Target6Prefix // its first two bytes
