@@ -8,6 +8,7 @@ import (
 	"path/filepath"
 	"runtime"
 	"testing"
+	"testing/synctest"
 	"time"
 
 	"github.com/stretchr/testify/require"
@@ -19,16 +20,21 @@ import (
 
 const name = "10-net.conflist"
 
-// round runs one round of an engine over a target.
-func round(t *testing.T, target reconcile.Target) reconcile.Round {
+// round runs one round of an engine over a target. The clock stands still, because the engine would spread slow writes
+// over several rounds.
+func round(t *testing.T, target reconcile.Target) (got reconcile.Round) {
 	t.Helper()
-	ctx, cancel := context.WithCancel(t.Context())
-	var got reconcile.Round
-	e, err := reconcile.New(reconcile.Options{
-		Targets: []reconcile.Target{target}, OnRound: func(r reconcile.Round) { got = r; cancel() },
+	now := time.Now().Round(0)
+	synctest.Test(t, func(t *testing.T) {
+		time.Sleep(time.Until(now)) // The ages of temporary files matter, and this clock starts in 2000.
+
+		ctx, cancel := context.WithCancel(t.Context())
+		e, err := reconcile.New(reconcile.Options{
+			Targets: []reconcile.Target{target}, OnRound: func(r reconcile.Round) { got = r; cancel() },
+		})
+		require.NoError(t, err)
+		require.NoError(t, e.Run(ctx))
 	})
-	require.NoError(t, err)
-	require.NoError(t, e.Run(ctx))
 	return got
 }
 

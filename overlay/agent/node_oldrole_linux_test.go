@@ -1,6 +1,7 @@
 package agent_test
 
 import (
+	"errors"
 	"testing"
 	"time"
 
@@ -83,11 +84,12 @@ func TestAnUpgradeDuringAnOutageKeepsTheFormerGate(t *testing.T) {
 	r.api.endpoint.Up()
 	r.awaitPage(t, strictProbe, "200 OK")
 
-	// The probe passes once the policies have arrived, a moment before the kernel has their rules.
+	// The probe passes once the policies have arrived, a moment before the kernel has their rules. A busy machine can
+	// miss a short timeout without any rule, so these pings wait as long as the final one.
 	require.Eventually(t, func() bool {
-		_, err := system.ns.Ping(t.Context(), cnitest.Ping{To: web.ips[0], Timeout: step})
-		return err != nil
-	}, patience, time.Millisecond)
+		_, err := system.ns.Ping(t.Context(), cnitest.Ping{To: web.ips[0], Timeout: time.Second})
+		return errors.Is(err, cnitest.ErrNoReply)
+	}, patience, step)
 	system.requireCutOff(t, web.ips[0], "by the cluster policy")
 	require.FileExists(t, marker)
 }

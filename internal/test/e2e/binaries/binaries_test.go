@@ -125,7 +125,7 @@ func TestEnsure(t *testing.T) {
 		require.NoError(t, err)
 		assert.Equal(t, set.Path(name)+" v1", string(out))
 	}
-	assert.Regexp(t, `^hello: building into \S+/hello-[0-9a-f]{16}\nhello: built in \d+s\n$`, log.String())
+	assert.Regexp(t, `^hello: building into \S+/hello-[0-9a-f]{16}\nhello: built in (\d+m)?\d+s\n$`, log.String())
 	assert.Len(t, names(t, dir), 2, "the part and the lock, nothing temporary")
 
 	t.Run("existing binaries are not built", func(t *testing.T) {
