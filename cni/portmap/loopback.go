@@ -117,18 +117,26 @@ func (n node) openLink(link string) error {
 }
 
 // closeLoopback disables route_localnet again after the last mapping, unless the reference plugin needs it.
-// It forgets interfaces that are gone. The leaving ones, such as ptp's link in a DEL, lose the setting in any case.
-func (n node) closeLoopback(leaving ...string) error {
+// It forgets interfaces that are gone. The leaving one, such as ptp's link in a DEL, loses the setting in any case;
+// "" names none.
+func (n node) closeLoopback(leaving string) error {
 	links, needed, err := n.ports.Opened()
 	if len(links) == 0 {
 		return err
 	}
 
 	needed = needed || err != nil
+
+	// With ptp there is an interface for each container. A DEL that closes its own leaves nothing behind, so it need not
+	// look for those that are gone.
+	if needed && slices.Contains(links, leaving) {
+		links = []string{leaving}
+	}
+
 	besideReference := sync.OnceValue(n.ports.BesideReference) // it may read all rules of iptables
 	for _, link := range links {
 		_, linkErr := n.Link(link)
-		if linkErr == nil && needed && !slices.Contains(leaving, link) {
+		if linkErr == nil && needed && link != leaving {
 			continue
 		}
 

@@ -1,11 +1,14 @@
 package portmap_test
 
 import (
+	"fmt"
 	"testing"
 
 	"github.com/stretchr/testify/require"
 
 	"github.com/cnikit/cnikit/cni"
+	"github.com/cnikit/cnikit/cni/netif"
+	"github.com/cnikit/cnikit/internal/kernel/nat"
 )
 
 // Another program may have flushed the route to the container, which a node agent then restores.
@@ -43,4 +46,47 @@ func TestLoopbackWorksOnceTheRouteIsBack(t *testing.T) {
 			})
 		}
 	}
+}
+
+// A node with ptp has an interface for each container, so a GC of them all would otherwise take quadratic time.
+func TestADELThatClosesItsOwnLinkLooksAtNoOther(t *testing.T) {
+	t.Parallel()
+	n := newNode(t)
+	containers, links := map[string]*space{}, map[string]string{}
+	for i, id := range []string{"deleted", "dead", "last"} {
+		ip := fmt.Sprint("10.1.0.", 5+i)
+		containers[id], links[id] = n.container(t, id, ip+"/24"), netif.HostName(id, "eth0")
+		n.ns.IP("link set veth"+id+" down nomaster", "link set veth"+id+" name "+links[id]+" up",
+			"route add "+ip+" dev "+links[id])
+		n.must(t, cni.CommandAdd, containers[id], mapped(fmt.Sprint(8080+i, ":80")))
+	}
+	n.ns.IP("link del " + links["dead"])
+
+	n.must(t, cni.CommandDel, containers["deleted"])
+	require.ElementsMatch(t, []string{links["dead"], links["last"]}, n.openedLinks(t))
+	value, err := n.Named(links["deleted"]).Setting("ipv4/conf/route_localnet")
+	require.NoError(t, err)
+	require.Equal(t, "0", value)
+
+	valid := []cni.Attachment{{ContainerID: "last", IfName: "eth0"}}
+	n.must(t, cni.CommandGC, nil, map[string]any{"cni.dev/valid-attachments": valid})
+	require.Equal(t, []string{links["last"]}, n.openedLinks(t))
+
+	n.must(t, cni.CommandDel, containers["last"])
+	require.Empty(t, n.openedLinks(t))
+}
+
+// openedLinks returns the interfaces on which the table says that the plugin has enabled route_localnet.
+func (n *node) openedLinks(t *testing.T) (links []string) {
+	require.NoError(t, n.ns.Do(func() error {
+		ports, err := nat.OpenPortMap()
+		if err != nil {
+			return err
+		}
+		defer ports.Close()
+
+		links, _, err = ports.Opened()
+		return err
+	}))
+	return links
 }

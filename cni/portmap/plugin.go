@@ -264,7 +264,7 @@ func gc(ctx context.Context, r *request) error {
 	}
 
 	return ignoreUnsupported(withNode(r.Config.RulesDir, func(n node) error {
-		return n.changeLocked(ctx, func() error { return errors.Join(n.ports.GC(r.Network, valid...), n.closeLoopback()) })
+		return n.changeLocked(ctx, func() error { return errors.Join(n.ports.GC(r.Network, valid...), n.closeLoopback("")) })
 	}))
 }
 
@@ -275,7 +275,7 @@ func gc(ctx context.Context, r *request) error {
 // the bridge first, or set its route_localnet to 0: without the table, its ports reach 127.0.0.1 of the node.
 func Cleanup() error {
 	return ignoreUnsupported(withNode("", func(n node) error {
-		if err := n.closeLoopback(); err != nil {
+		if err := n.closeLoopback(""); err != nil {
 			return err
 		}
 		return n.ports.Retire()
