@@ -204,9 +204,7 @@ func (t *Table) add(port string, own []netip.Addr) error {
 	want.Restrict(port, own)
 	b := t.Conn.Batch()
 	ruleset.Queue(want.without(nil, slices.Concat(setNames())), b.AddElements)
-	if err := b.Sign(); err != nil {
-		return err
-	}
+	b.Sign()
 
 	err = b.Commit()
 	if err == nil {

@@ -19,6 +19,7 @@ type Batch struct {
 	sets     uint32 // the number of sets declared so far
 
 	generation uint32 // Unless it is 0, the commit fails if the ruleset has another generation.
+	signed     bool   // See [Batch.Sign].
 }
 
 // Batch begins a transaction.
@@ -32,26 +33,53 @@ func (b *Batch) Commit() error {
 	return nil
 }
 
-// send sends the requests as one nfnetlink batch. If the table is watched, the watcher sends them, so that it does not
-// mistake them for another program's change.
+// send sends the requests. If the table is watched, the watcher sends them, so that it does not mistake them for
+// another program's change.
 func (b *Batch) send() error {
-	if len(b.requests) == 0 {
+	switch {
+	case len(b.requests) == 0:
 		return nil
+	case b.conn.watcher != nil:
+		return b.conn.watcher.commit(b)
+	case b.signed:
+		_, err := b.sendNumbered()
+		return err
+	}
+	return b.sendAt(b.generation)
+}
+
+// numberedAttempts limits the attempts of sendNumbered. A pod's start makes three commits at once.
+const numberedAttempts = 4
+
+// sendNumbered sends the requests, and returns the generation that they follow. If other commits keep coming first, it
+// sends them regardless, and returns 0.
+func (b *Batch) sendNumbered() (before uint32, err error) {
+	if b.generation != 0 {
+		return b.generation, b.sendAt(b.generation)
 	}
 
+	for range numberedAttempts {
+		if before, err = b.conn.Generation(); err != nil {
+			break
+		}
+		if err = b.sendAt(before); !errors.Is(err, unix.ERESTART) {
+			return before, err
+		}
+	}
+	return 0, b.sendAt(0)
+}
+
+// sendAt sends the requests as one nfnetlink batch. Unless generation is 0, the kernel refuses it with ERESTART if the
+// ruleset has another one.
+func (b *Batch) sendAt(generation uint32) error {
 	ofTables := func(out []byte) []byte { // a struct nfgenmsg that names the subsystem
 		return binary.BigEndian.AppendUint16(append(out, unix.AF_UNSPEC, unix.NFNETLINK_V0), unix.NFNL_SUBSYS_NFTABLES)
 	}
 	begin := func(out []byte) []byte {
-		return append(ofTables(out), nlmsg.Number(unix.NFNL_BATCH_GENID, b.generation)...)
+		return append(ofTables(out), nlmsg.Number(unix.NFNL_BATCH_GENID, generation)...)
 	}
-	datagram := slices.Concat(nlmsg.Append(nil, unix.NFNL_MSG_BATCH_BEGIN, 0, 0, begin), b.requests,
-		nlmsg.Append(nil, unix.NFNL_MSG_BATCH_END, 0, 0, ofTables))
-
-	if w := b.conn.watcher; w != nil {
-		return w.commit(b.conn, datagram)
-	}
-	return b.conn.socket.Send(datagram)
+	return b.conn.socket.Send(slices.Concat(nlmsg.Append(nil, unix.NFNL_MSG_BATCH_BEGIN, 0, 0, begin),
+		b.requests, b.signAt(generation), nlmsg.Append(nil, unix.NFNL_MSG_BATCH_END, 0, 0, ofTables)))
 }
 
 func (b *Batch) add(kind, flags uint16, attrs ...[]byte) {

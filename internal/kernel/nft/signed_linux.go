@@ -16,12 +16,18 @@ func Signatures() Set {
 // Sign marks a transaction as one that no watcher needs to see, such as a plugin's elements for a new pod. Otherwise it
 // would make the agent read all its tables. The table's keeper must have called [Keeper.TrustSignatures].
 //
-// The signature is the generation that the commit will start. If another commit comes first, the signature covers that
-// one, but then this one has none. So a signature can only delay the notice of a change until its own commit.
-func (b *Batch) Sign() error {
-	generation, err := b.conn.Generation()
-	b.AddElements(SignatureSet, Element{Key: signature(generation + 1)})
-	return err
+// The signature is the generation that the commit starts, so it covers no other commit.
+func (b *Batch) Sign() { b.signed = true }
+
+// signAt returns the request that signs the commit after a generation. There is none if the generation is unknown.
+func (b *Batch) signAt(generation uint32) []byte {
+	if !b.signed || generation == 0 {
+		return nil
+	}
+
+	signing := b.conn.Batch()
+	signing.AddElements(SignatureSet, Element{Key: signature(generation + 1)})
+	return signing.requests
 }
 
 func signature(generation uint32) []byte { return binary.NativeEndian.AppendUint32(nil, generation) }

@@ -1,10 +1,13 @@
 package nft
 
 import (
+	"errors"
 	"testing"
 
 	"github.com/stretchr/testify/require"
 	"golang.org/x/sys/unix"
+
+	"github.com/cnikit/cnikit/internal/wait"
 )
 
 func TestSignedCommitsWakeNoWatcherAndHideNoChange(t *testing.T) {
@@ -30,7 +33,7 @@ func TestSignedCommitsWakeNoWatcherAndHideNoChange(t *testing.T) {
 	signed := func(key byte) *Batch {
 		b := plugin.Batch()
 		b.AddElements("s", Element{Key: []byte{10, 0, 0, key}})
-		require.NoError(t, b.Sign())
+		b.Sign()
 		return b
 	}
 
@@ -42,7 +45,7 @@ func TestSignedCommitsWakeNoWatcherAndHideNoChange(t *testing.T) {
 	overtaken := signed(4)
 	w.nft("flush set inet own s")
 	require.NoError(t, overtaken.Commit())
-	require.True(t, wakes(), "the signature has the generation of another commit")
+	require.True(t, wakes(), "the signature does not cover the commit that came first")
 	require.True(t, w.pollRested())
 
 	require.NoError(t, signed(5).Commit())
@@ -50,4 +53,32 @@ func TestSignedCommitsWakeNoWatcherAndHideNoChange(t *testing.T) {
 	w.nft("delete element inet own s { 10.0.0.5 }")
 	require.True(t, wakes())
 	require.True(t, w.pollRested(), "the content is that of the last read")
+}
+
+// A pod's start makes three commits at once: the plugin's, and two of the agent.
+func TestSimultaneousCommitsWakeNoWatcher(t *testing.T) {
+	w := newWatched(t, 3)
+	w.content.Sets[SignatureSet] = Signatures()
+	p := &Poller{conn: w.foreign, watchers: map[*watcher]chan struct{}{}}
+	w.own, w.trusts = &p.own, true
+	other := w.sibling("other").writer
+	require.NoError(t, other.Update(Table{}, w.content))
+	w.restore()
+
+	behind := p.add(w.watcher)
+	p.poll()
+	plugin := w.foreign.Beside(unix.NFPROTO_INET, "own")
+
+	for pod := range byte(200) {
+		signed := plugin.Batch()
+		signed.AddElements("s", Element{Key: []byte{10, 0, 0, pod}})
+		signed.Sign()
+
+		first := wait.Start(func() error { return add(w.writer, []byte{10, 0, 1, pod}) })
+		second := wait.Start(func() error { return add(other, []byte{10, 0, 2, pod}) })
+		require.NoError(t, errors.Join(signed.Commit(), first(), second()))
+
+		p.poll()
+		require.Empty(t, behind, "pod %d", pod)
+	}
 }

@@ -141,19 +141,21 @@ func (w *watcher) close() {
 	w.conn.Close()
 }
 
-// commit runs a transaction on the watched table, and notes its generation unless another commit came between.
-func (w *watcher) commit(c *Conn, datagram []byte) error {
+// commit runs a transaction on the watched table, and notes its generation. If that is unknown, the commit counts as
+// another program's.
+func (w *watcher) commit(b *Batch) error {
 	w.mu.Lock()
 	defer w.mu.Unlock()
 
 	w.written = true
-	before, _ := c.Generation() // after an error the commit counts as foreign
-	if err := c.socket.Send(datagram); err != nil {
+	before, err := b.sendNumbered()
+	if err != nil || before == 0 {
 		return err
 	}
 
-	if after, _ := c.Generation(); after == before+1 {
-		w.own.add(after, w)
+	// A transaction that changes nothing starts no generation.
+	if after, _ := b.conn.Generation(); after > before {
+		w.own.add(before+1, w)
 		w.skipOwn()
 	}
 	return nil
