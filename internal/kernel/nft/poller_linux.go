@@ -68,6 +68,9 @@ func (p *Poller) Run(ctx context.Context) error {
 
 // poll wakes the watchers that are behind.
 func (p *Poller) poll() {
+	p.own.underWay.Lock()
+	defer p.own.underWay.Unlock()
+
 	generation, err := p.conn.Generation()
 
 	p.mu.Lock()
@@ -101,6 +104,10 @@ func (p *Poller) remove(w *watcher) {
 // commits remembers through which watcher this program made each of its last commits. A commit changes only that
 // watcher's table, so the others need not read theirs.
 type commits struct {
+	// underWay is held until a commit is recorded, so that the poller cannot mistake it for another program's. Waiting
+	// delays no repair, because the kernel runs one commit at a time.
+	underWay sync.Mutex
+
 	mu   sync.Mutex
 	last [256]commit // by generation
 }

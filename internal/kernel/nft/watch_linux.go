@@ -144,6 +144,8 @@ func (w *watcher) close() {
 // commit runs a transaction on the watched table, and notes its generation. If that is unknown, the commit counts as
 // another program's.
 func (w *watcher) commit(b *Batch) error {
+	w.own.underWay.Lock()
+	defer w.own.underWay.Unlock()
 	w.mu.Lock()
 	defer w.mu.Unlock()
 
@@ -171,9 +173,7 @@ func (w *watcher) skipOwn() (known uint32) {
 
 // hasSeen reports whether the watcher is up to date with a generation of the ruleset.
 func (w *watcher) hasSeen(generation uint32) bool {
-	if !w.mu.TryLock() { // a large commit must not delay the other watchers
-		return false
-	}
+	w.mu.Lock()
 	defer w.mu.Unlock()
 	return generation == w.skipOwn()
 }
