@@ -19,7 +19,7 @@
 //
 // The feature adds the [explain command], and lists the isolated pods in the status command. With -f, explain reads at
 // most 64 MiB, and a YAML List needs 30 times its size in memory. It checks each pair of a StatefulSet's replicas,
-// which is slow if hundreds of them have hundreds of policies, or rules of their own.
+// so its time grows faster than their number if hundreds of them have policies of their own.
 //
 // The agent needs permission to list and watch pods, namespaces, networkpolicies, clusternetworkpolicies and
 // customresourcedefinitions. It also patches pods/status to publish the IPs of starting pods; without that permission
