@@ -4,6 +4,7 @@ import (
 	"errors"
 	"testing"
 
+	"github.com/stretchr/testify/assert"
 	"github.com/stretchr/testify/require"
 	"golang.org/x/sys/unix"
 
@@ -81,4 +82,32 @@ func TestSimultaneousCommitsWakeNoWatcher(t *testing.T) {
 		p.poll()
 		require.Empty(t, behind, "pod %d", pod)
 	}
+}
+
+func TestSignedCommitsSucceedWhenOthersKeepComingFirst(t *testing.T) {
+	const plugins, pods = 32, 50
+	w := newWatched(t, 0)
+	w.content.Sets[SignatureSet] = Signatures()
+	w.restore()
+
+	var running []func() error
+	for plugin := range byte(plugins) {
+		conn := w.sibling("own").conn
+		running = append(running, wait.Start(func() (err error) {
+			for pod := range byte(pods) {
+				b := conn.Batch()
+				b.AddElements("s", Element{Key: []byte{10, 0, plugin, pod}})
+				b.Sign()
+				err = errors.Join(err, b.Commit())
+			}
+			return err
+		}))
+	}
+	for _, finished := range running {
+		assert.NoError(t, finished())
+	}
+
+	elements, err := w.conn.Elements("s")
+	require.NoError(t, err)
+	require.Len(t, elements, plugins*pods)
 }

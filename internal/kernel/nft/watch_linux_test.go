@@ -15,6 +15,7 @@ import (
 
 	"github.com/cnikit/cnikit/internal/kernel/netns"
 	"github.com/cnikit/cnikit/internal/test/testenv"
+	"github.com/cnikit/cnikit/internal/wait"
 )
 
 // watched is a table with its writer and its watcher, beside the table of another program.
@@ -243,4 +244,34 @@ func TestOwnCommitsWakeNoWatcherAndHideNoFlush(t *testing.T) {
 
 	commit(w.sibling("own").writer, 1)
 	require.True(t, w.pollRested(), "another keeper of the same table")
+}
+
+func TestACommitThatChangesNothingHidesNoLaterChange(t *testing.T) {
+	w := newWatched(t, 3)
+	b := w.writer.Batch()
+	b.AddElements("s", Element{Key: []byte{0, 0, 0, 1}}) // The set already has this key.
+	require.NoError(t, b.Commit())
+
+	w.nft("flush set inet own s")
+	require.True(t, w.pollRested())
+}
+
+func TestAPollDuringOwnCommitsWakesNoWatcher(t *testing.T) {
+	w := newWatched(t, 3)
+	p := &Poller{conn: w.foreign, watchers: map[*watcher]chan struct{}{}}
+	w.own = &p.own
+	other := w.sibling("other").writer
+	require.NoError(t, other.Update(Table{}, w.content))
+	w.restore()
+	behind := p.add(w.watcher)
+
+	for round := range byte(200) {
+		committed := wait.Start(func() error { return add(other, []byte{10, 0, 0, round}) })
+		for range 20 {
+			p.poll()
+		}
+
+		require.NoError(t, committed())
+		require.Empty(t, behind, "round %d", round)
+	}
 }
