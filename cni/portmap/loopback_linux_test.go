@@ -48,7 +48,7 @@ func TestLoopbackWorksOnceTheRouteIsBack(t *testing.T) {
 	}
 }
 
-// A node with ptp has an interface for each container, so a GC of them all would otherwise take quadratic time.
+// A node with ptp has an interface for each container, and a GC deletes the containers one by one.
 func TestADELThatClosesItsOwnLinkLooksAtNoOther(t *testing.T) {
 	t.Parallel()
 	n := newNode(t)
@@ -71,6 +71,12 @@ func TestADELThatClosesItsOwnLinkLooksAtNoOther(t *testing.T) {
 	valid := []cni.Attachment{{ContainerID: "last", IfName: "eth0"}}
 	n.must(t, cni.CommandGC, nil, map[string]any{"cni.dev/valid-attachments": valid})
 	require.Equal(t, []string{links["last"]}, n.openedLinks(t))
+
+	// The last mapping's DEL also closes a bridge that has stayed open for it.
+	bridged := n.container(t, "bridged", "10.1.0.9/24")
+	n.must(t, cni.CommandAdd, bridged, mapped("9090:80"))
+	n.must(t, cni.CommandDel, bridged)
+	require.ElementsMatch(t, []string{"cni0", links["last"]}, n.openedLinks(t))
 
 	n.must(t, cni.CommandDel, containers["last"])
 	require.Empty(t, n.openedLinks(t))
