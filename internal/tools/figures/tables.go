@@ -49,7 +49,7 @@ func machine(r *results) []row {
 
 	dates := []string{c["date"]}
 	for _, t := range tables() {
-		if day, ok := c["repeated "+t.name]; ok {
+		if day, ok := c["repeated "+t.name]; ok && day != c["date"] {
 			dates = append(dates, t.name+": "+day)
 		}
 	}
