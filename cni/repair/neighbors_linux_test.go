@@ -552,3 +552,24 @@ func TestTheProtectionEndsWithTheNetworkOrItsBridge(t *testing.T) {
 		require.Empty(t, n.run("nft", "list tables"))
 	})
 }
+
+// Another plugin sets the link up first, and then adds the IPs one by one.
+func TestAPodThatIsSeenBetweenItsTwoIPsGetsBoth(t *testing.T) {
+	onAgentsBridge(t, func(t *testing.T, n *node) {
+		n.keep()
+		own, client := n.attach("own"), n.attach("client")
+		for _, ip := range []string{"10.1.0.50", "fd00:1::50"} {
+			require.NoError(t, os.WriteFile("/run/leases/pods/"+ip, []byte("other\r\neth0"), 0o600))
+		}
+		other := n.plug("other", "veth0a1b2c3d", "fd00:1::50/64")
+		other.Addrs = addrsOf("10.1.0.50", "fd00:1::50")
+		rig.Await(t, "the first IP is known", func() bool {
+			return strings.Contains(n.run("nft", "list table "+neighborsTable), "fd00:1::50")
+		})
+
+		other.Up("eth0", "10.1.0.50/24")
+		n.awaitPin(other.port, other.mac())
+		n.requireProtected(other, own, client)
+		n.requireProtected(own, other, client)
+	})
+}

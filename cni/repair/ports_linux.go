@@ -243,8 +243,26 @@ func (b *bridgeLook) identify(ctx context.Context, p *podPort) {
 	case len(recorded) > 0 && p.link.Group == neighbor.Group:
 		p.addrs = recorded
 	case len(p.addrs) == 0:
-		p.addrs = slices.DeleteFunc(slices.Clone(p.end.Addrs), func(addr netip.Addr) bool { return !b.mayOwn(ctx, p, addr) })
+		p.addrs = b.findIPs(ctx, p)
 	}
+}
+
+// findIPs returns the addresses in a pod's namespace that it may own, and the other leases of their holder. The plugin
+// may still be adding the latter.
+func (b *bridgeLook) findIPs(ctx context.Context, p *podPort) (ips []netip.Addr) {
+	for _, addr := range p.end.Addrs {
+		if !b.mayOwn(ctx, p, addr) {
+			continue
+		}
+
+		ips = append(ips, addr)
+		if holder := b.leases.holders[addr]; holder != (ipam.Owner{}) {
+			ips = append(ips, b.leases.byOwner[holder]...)
+		}
+	}
+
+	slices.SortFunc(ips, netip.Addr.Compare)
+	return slices.DeleteFunc(slices.Compact(ips), func(addr netip.Addr) bool { return !b.mayOwn(ctx, p, addr) })
 }
 
 // mayOwn reports whether an address in the namespace of a pod without known leases can be its IP.
